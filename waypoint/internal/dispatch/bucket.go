@@ -1,35 +1,37 @@
 package dispatch
 
-// Buckets is the number of sets into which message groups are divided in order to give them an owner.
+// Buckets is the number of hash buckets for message groups. A consumer owns whole buckets, not single groups.
 const Buckets = 1024
 
-// bucketOf returns the bucket of a group, from 1 to Buckets.
+// bucketOf maps a group's hash to a bucket from 1 to Buckets. For example, the hashes 5 and 1029 share bucket 6.
 func bucketOf(group uint64) uint16 { return uint16(group%Buckets) + 1 }
 
-// bucketTable keeps each group with the same consumer, also while the group has no messages.
+// bucketTable keeps each message group with the same consumer, even while the group has no messages.
 //
-// A bucket only names the owner. The first consumer that gets a message of it becomes the owner, and others take only what
-// the owner refuses. A bucket moves at once, because each of its groups waits for its own deliveries.
+// The first consumer that gets a message of a bucket becomes the bucket's owner. Other consumers take only the messages that the
+// owner refuses. A new consumer gets an even share of the buckets that are in use: if A and B own 6 buckets each and C joins, C
+// takes 2 from A and 2 from B. A bucket can change owner at once, because each group separately waits until the previous owner
+// has settled that group's deliveries.
 //
-// Nothing is replicated. After a leader change, routers report the buckets of their consumers.
+// Ownership is not replicated. After a leader change, routers report which buckets each consumer had (see Cursor.Claim).
 type bucketTable struct {
 	all  *[Buckets + 1]bucket // nil until a bucket has an owner
-	used int                  // how often a bucket without an owner has got one
+	used int                  // counts how often an unowned bucket has been given an owner
 }
 
 type bucket struct {
-	owner   *Consumer // present, active and not demoted; nil if the bucket has none
-	claimed uint64    // the highest seq that a consumer has claimed it with
+	owner   *Consumer // an active consumer that has not left and is not demoted, or nil
+	claimed uint64    // the highest seq of any Cursor.Claim for this bucket
 }
 
-// share is what a consumer still has to get of the buckets that others own.
+// share says whether rebalance still owes a consumer some buckets.
 type share uint8
 
 const (
 	shareSettled    share = iota
-	shareNew              // it is owed an even share
-	shareReattached       // the earlier leader may have owed it a share
-	shareEmpty            // its share was empty, and it has had no group since
+	shareNew              // the consumer is owed an even share
+	shareReattached       // the previous leader may still have owed the consumer a share
+	shareEmpty            // rebalance left the consumer no bucket, and no grouped message has gone to it since
 )
 
 func (t *bucketTable) owner(group uint64) *Consumer {
@@ -46,7 +48,7 @@ func (t *bucketTable) at(n uint16) *bucket {
 	return &t.all[n]
 }
 
-// sent records that x has got a message of a group.
+// sent records that a message of a group was sent to x. If the group's bucket is unowned, x becomes the owner.
 func (t *bucketTable) sent(x *Consumer, group uint64) {
 	if b := t.at(bucketOf(group)); b.owner == nil && x.mayOwn() {
 		b.owner = x
@@ -81,8 +83,8 @@ func (t *bucketTable) needsRebalance(x *Consumer) bool {
 	return true
 }
 
-// rebalance gives x an even share of the buckets that have an owner, and reports whether it moved any. It is called
-// only when x has credit, so a consumer that never takes a message stalls no group.
+// rebalance gives x an even share of the owned buckets, and reports whether any bucket moved. Step calls rebalance only when x
+// has credit, so a consumer that never takes a message stalls no group.
 func (t *bucketTable) rebalance(x *Consumer, consumers []*Consumer) (moved bool) {
 	owned := map[*Consumer]int{}
 	total := 0
@@ -98,9 +100,10 @@ func (t *bucketTable) rebalance(x *Consumer, consumers []*Consumer) (moved bool)
 			owners++
 		}
 	}
-	// owners is at least 1, because isOwed has checked that x may own buckets.
+	// owners is at least 1, because needsRebalance has checked that x may own buckets.
 	even := total / owners
-	// A leader change alone should move no groups, so a consumer that has most of its share gets no more.
+	// A leader change alone should move no groups, so a reattached consumer with over half of an even share gets no more. If the
+	// even share is 4 buckets, 3 are enough.
 	hasEnough := x.share == shareReattached && 2*owned[x] > even
 	for i := 0; i < len(t.all) && owned[x] < even && !hasEnough; i++ {
 		// Only consumers above the even share lose buckets, so that few groups move.
@@ -113,7 +116,7 @@ func (t *bucketTable) rebalance(x *Consumer, consumers []*Consumer) (moved bool)
 	}
 	x.share = shareSettled
 	if owned[x] == 0 {
-		// There were too few buckets to share. isOwed tries again when more of them have an owner.
+		// There were too few buckets to share. needsRebalance asks for another attempt when more buckets have an owner.
 		x.share = shareEmpty
 		x.bucketsSeen = t.used
 	}

@@ -6,60 +6,61 @@ import (
 	"slices"
 )
 
-// A Consumer is one link's part in a cursor. It outlives the link's session with the leader, and ends with
-// [Cursor.Leave].
+// A Consumer is the dispatch state of one receiving link. A Consumer survives the loss of the session between the link's router
+// and the leader, and ends with [Cursor.Leave].
 type Consumer struct {
-	// Data is for the caller. Leave clears it.
+	// Data is for the caller's use. Leave clears Data.
 	Data any
 
 	id          uint64 // ascending in the order of joining
 	hasSelector bool
 	left        bool
 
-	// Its role; see roles.go.
+	// The consumer's role; see roles.go.
 	standby      bool
-	demotedUntil int64 // 0 unless it has exceeded the ack-timeout
+	demotedUntil int64 // the earliest end of the demotion; 0 if the consumer is not demoted
 	share        share
-	bucketsSeen  int // bucketTable.used when its share was last empty
+	bucketsSeen  int // bucketTable.used when share last became shareEmpty
 
-	// Whether it can take a message now.
+	// These fields decide whether the consumer can take a message now.
 	connected         bool
-	stalled           bool   // its router has no memory for a delivery
-	awaitedPayloadSeq uint64 // the seq of a waiting message whose payload it waits for, or 0
+	stalled           bool   // the consumer's router has no memory for a delivery
+	awaitedPayloadSeq uint64 // the message for which the consumer is in readQueue, or 0
 	credit            uint64
 	deferred          uint64 // see SetDeferredCredit
 
-	deliveries  deliveryList // its entries that are Sent or Settling
-	oldestSince int64        // when the first of them became the first
-	unsettled   int          // those that are Sent
-	returning   int          // those that are Settling and will be Waiting again
-	justFailed  bool         // it has failed a message since its last delivery
+	deliveries  deliveryList // the consumer's Sent and Settling entries
+	oldestSince int64        // when deliveries.first became the oldest delivery
+	unsettled   int          // the number of Sent entries
+	returning   int          // the number of Settling entries that will be Waiting again
+	justFailed  bool         // the consumer has reported a counted failure since the last Send
 
 	draining   bool
 	drainBegan int64
-	expectedAt int64 // when the message that it last returned comes again, if that is within drainGrace
+	expectedAt int64 // when the last returned message is due again, if its delay is at most drainGrace
 
 	search    search
 	isolation isolation
 
-	lastServed uint64 // consumerSet.served at its last delivery
-	heapIndex  int    // its index in consumerSet.ready plus 1; 0 if it is not there
+	lastServed uint64 // consumerSet.served at the last delivery to this consumer
+	heapIndex  int    // the index in consumerSet.ready plus 1; 0 if the consumer is not ready
 }
 
-// Standby reports whether the consumer gets nothing, because max-active-consumers others are active.
+// Standby reports whether the consumer is a standby, which gets no messages because of max-active-consumers.
 func (x *Consumer) Standby() bool { return x.standby }
 
-// SetDeferredCredit records further credit that the consumer's router has no room for yet. It counts only for
+// SetDeferredCredit records further credit that the consumer's router has no room for yet. Deferred credit counts only for
 // [Cursor.UsableCredit].
 func (x *Consumer) SetDeferredCredit(credit uint64) { x.deferred = credit }
 
 // Settling returns how many outcomes of the consumer are not committed yet.
 func (x *Consumer) Settling() int { return x.deliveries.len - x.unsettled }
 
-// Unsettled returns how many of its deliveries have no outcome.
+// Unsettled returns how many of the consumer's deliveries have no outcome.
 func (x *Consumer) Unsettled() int { return x.unsettled }
 
-// Deliveries yields its Sent and Settling entries, in the order of sending. yield may take the entry from the consumer.
+// Deliveries yields the consumer's Sent and Settling entries, in the order of sending. yield may take the yielded entry away from
+// the consumer.
 func (x *Consumer) Deliveries(yield func(*Entry) bool) {
 	for e := x.deliveries.first; e != nil; {
 		next := e.next
@@ -70,7 +71,7 @@ func (x *Consumer) Deliveries(yield func(*Entry) bool) {
 	}
 }
 
-// deliveryList is a doubly linked list of entries. An entry is in at most one.
+// deliveryList is a doubly linked list of entries. An entry is in at most one deliveryList.
 type deliveryList struct {
 	first, last *Entry
 	len         int
@@ -103,30 +104,30 @@ func (l *deliveryList) remove(e *Entry) {
 	l.len--
 }
 
-// consumerSet holds the consumers of a cursor, and knows whose turn it is. Between calls of the cursor:
+// consumerSet holds the consumers of a cursor, and picks the consumer to serve next. These invariants hold between calls to the
+// cursor:
 //
-//   - ready is a subset of active, and active of all. all and active are sorted by id, and no id is used twice.
-//   - A consumer is in draining exactly while its draining is set.
-//   - The entries in a consumer's deliveries are those that point to it. unacked counts them, also for consumers that
-//     have left.
+//   - ready is a subset of active, and active is a subset of all. all and active are sorted by id, and no id is used twice.
+//   - A consumer is in draining if and only if Consumer.draining is set.
+//   - An entry is in x.deliveries if and only if Entry.consumer is x. unacked counts these entries, even if x has left.
 //   - No notice is for a consumer that has left.
 type consumerSet struct {
-	all    []*Consumer // those that have not left, in the order of joining
-	active []*Consumer // those of them that do not stand by, in the same order
+	all    []*Consumer // the consumers that have not left, in the order of joining
+	active []*Consumer // all without the standbys
 	lastID uint64
 	window int // max-in-flight
 
-	promotions uint64 // counts how often a consumer has become active, or has been pardoned
+	promotions uint64 // counts how often a standby has become active, or a demotion has ended
 
-	ready   consumerHeap // those that can take a message now
+	ready   consumerHeap // the consumers that can take a message now
 	served  uint64       // counts deliveries
-	unacked int          // the entries that are Sent or Settling
+	unacked int          // the number of Sent and Settling entries
 
 	draining []*Consumer
 	notices  []Action // Drained and RoleChanged, for Step to return
 }
 
-// add gives a new consumer its id, and adds it in the role that it has.
+// add assigns an id to x, and adds x as active or standby, according to x.standby.
 func (s *consumerSet) add(x *Consumer) {
 	s.lastID++
 	x.id = s.lastID
@@ -136,7 +137,7 @@ func (s *consumerSet) add(x *Consumer) {
 	}
 }
 
-// next returns the consumer whose turn it is, or nil if none can take a message.
+// next returns the consumer to serve next, or nil if no consumer can take a message.
 func (s *consumerSet) next() *Consumer {
 	if len(s.ready) == 0 {
 		return nil
@@ -144,11 +145,12 @@ func (s *consumerSet) next() *Consumer {
 	return s.ready[0]
 }
 
-// update must be called after each change of anything that it or consumerHeap.Less reads.
+// update adds x to ready, removes x, or restores the heap order, and ends a drain that cannot continue. Call update after
+// changing any field that update or consumerHeap.Less reads.
 func (s *consumerSet) update(x *Consumer) {
 	hasRoom := !x.standby && x.unsettled < s.window && !x.isBlockedByIsolation()
 	if x.draining && x.connected && (!hasRoom || x.credit == 0) {
-		// Its client may wait for the end of the drain before it settles anything.
+		// End the drain, because the client may wait for that before settling anything.
 		s.endDrain(x)
 	}
 	isReady := x.connected && hasRoom && x.credit > 0 && !x.stalled && x.awaitedPayloadSeq == 0
@@ -183,7 +185,8 @@ func (s *consumerSet) endDrain(x *Consumer) {
 	}
 }
 
-// cancelDrained withdraws a Drained notice that Step has not returned yet, because the credit that it refers to is replaced.
+// cancelDrained withdraws a Drained notice that Step has not returned yet, because the notice refers to credit that has been
+// replaced.
 func (s *consumerSet) cancelDrained(x *Consumer) {
 	s.notices = slices.DeleteFunc(s.notices, func(a Action) bool { return a.Consumer == x && a.Kind == Drained })
 }
@@ -198,8 +201,8 @@ func (s *consumerSet) assign(x *Consumer, e *Entry) {
 	x.lastServed = s.served
 }
 
-// settling records that a Sent entry has become Settling. It keeps its consumer until the outcome is committed, but
-// frees its place in the window at once.
+// settling records that a Sent entry has become Settling. The entry stays with the consumer until the outcome is committed, but
+// stops counting toward the window at once.
 func (s *consumerSet) settling(e *Entry) {
 	x := e.consumer
 	x.unsettled--
@@ -220,7 +223,7 @@ func (s *consumerSet) unassign(e *Entry) {
 		x.unsettled--
 		s.update(x)
 	case e.Outcome.Result == Returned:
-		// The entry is Settling, so settling has already taken it out of unsettled.
+		// The entry is Settling, so consumerSet.settling has already decremented unsettled.
 		x.returning--
 	}
 }
@@ -237,7 +240,7 @@ func findByID(consumers []*Consumer, id uint64) (index int, found bool) {
 	return slices.BinarySearchFunc(consumers, id, func(x *Consumer, id uint64) int { return cmp.Compare(x.id, id) })
 }
 
-// with adds x to consumers, which are sorted by id, unless it is there.
+// with inserts x into consumers, which are sorted by id, unless x is already present.
 func with(consumers []*Consumer, x *Consumer) []*Consumer {
 	if i, found := findByID(consumers, x.id); !found {
 		return slices.Insert(consumers, i, x)
@@ -245,17 +248,18 @@ func with(consumers []*Consumer, x *Consumer) []*Consumer {
 	return consumers
 }
 
-// consumerHeap orders the consumers that can take a message.
+// consumerHeap orders the consumers that can take a message. Other things being equal, the least loaded consumer is first: a
+// consumer with 2 unsettled deliveries is served before a consumer with 5. Ties are served round-robin.
 type consumerHeap []*Consumer
 
 func (h consumerHeap) Less(i, j int) bool {
 	a, b := h[i], h[j]
 	switch {
 	case a.search.caughtUp != b.search.caughtUp:
-		// Waiting messages are older than new ones, so those who may still find one go first.
+		// Waiting messages are older than unscanned messages, so a consumer that may still find a waiting message goes first.
 		return b.search.caughtUp
 	case a.draining != b.draining:
-		// Its client waits for the answer.
+		// A draining consumer goes first, because the client is waiting for the drain to end.
 		return a.draining
 	case a.unsettled != b.unsettled:
 		return a.unsettled < b.unsettled

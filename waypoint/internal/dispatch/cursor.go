@@ -9,30 +9,33 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Backlog answers a cursor's questions from what the caller has in memory. Its methods must neither block nor call the
-// cursor.
+// Backlog gives a cursor access to the stored messages, using only data that the caller has in memory. The methods must neither
+// block nor call the cursor.
 type Backlog interface {
-	// After returns the first message after seq, whose payload must be in memory. It may be a settled one. The result is
-	// valid until the next call. m is nil if there is no message (atEnd), or if it has to be read.
+	// After returns the first message after seq, which may already be settled. The message's payload must be in memory. m is
+	// valid until the next call. m is nil if there is no such message (atEnd), or if the message has to be read first.
 	After(seq uint64) (m *Message, atEnd bool)
-	// NextAt is like After for the messages with priority p and no group, but needs no payload. If the result is not known
-	// yet, it starts a search. No priority needs the messages up to scanned. The result of After stays valid.
-	// It also reports atEnd if the cursor must not wait for the search. A later call may then return a message.
+	// NextAt is like After for the ungrouped messages with priority p, but needs no payload, and leaves the result of After
+	// valid. If the result is not known yet, NextAt starts a search. The messages up to scanned need no search, for any priority.
+	//
+	// NextAt also reports atEnd if the cursor must not wait for the search. A later call may then return a message.
 	NextAt(p shard.Priority, after, scanned uint64) (m *Message, atEnd bool)
-	// HasPriorityMark reports whether the high-water mark of its priority lets a message pass Conditions.Mark.
+	// HasPriorityMark reports whether the high-water mark for m's priority covers m, so that m may be sent even if it lies beyond
+	// Conditions.Mark.
 	HasPriorityMark(m *Message) bool
-	// History returns what has happened to a message. It is asked only if anything may have.
+	// History returns the delivery history of a message. The scan skips this call for messages that cannot have a history.
 	History(m *Message) History
 	// IsLoaded reports whether the payload of a waiting message is in memory.
 	IsLoaded(seq uint64) bool
 	// Selects reports whether the selector of x matches a message that is in memory.
 	Selects(x *Consumer, seq uint64) bool
-	// IsExpired reports whether the TTL or the absolute expiry time of a message has passed.
+	// IsExpired reports whether a message is too old to be sent, for example because the TTL or the absolute expiry time has
+	// passed, or because a later message has superseded this message.
 	IsExpired(m *Message) bool
-	// InDoubtUntil returns 0 unless a message has expired by a clock that may be wrong. Then it returns the time from which
-	// IsExpired is true in any case. If the doubt ends before that, the caller must call Rescan.
+	// InDoubtUntil returns 0 unless a message has expired according to a clock that may be wrong. In that case, the result is the
+	// time from which IsExpired is true whichever clock is right. If the doubt is resolved earlier, the caller must call Rescan.
 	InDoubtUntil(m *Message) int64
-	// IsLocked reports whether a transaction may settle a message. If so, the caller must call Unlock or Remove later.
+	// IsLocked reports whether a transaction may settle a message. If so, the caller must call Release or Remove later.
 	IsLocked(seq uint64) bool
 	// HasWindow reports whether the router of x has memory for another delivery. If not, the caller must call Unstall later.
 	HasWindow(x *Consumer) bool
@@ -47,30 +50,33 @@ type Config struct {
 	Start     Start
 }
 
-// Start says where a cursor begins to scan.
+// Start says where a cursor begins to scan, and what earlier leaders may have sent.
 type Start struct {
 	// Floor is the position up to which every message is settled.
 	Floor shard.Position
 	// MaybeSeen is the seq up to which an earlier leader may have sent messages of any priority.
 	MaybeSeen uint64
-	// LastHistory is a seq after which no message has a History: none is settled, or may have been sent.
+	// LastHistory is a seq after which no message has a History: no later message is settled or may have been sent.
 	LastHistory uint64
 }
 
-// Conditions are the facts that change without an event. Times are elapsed milliseconds on the Raft group's clock.
+// Conditions are the inputs of a cursor that change without an event. Times are elapsed milliseconds on the Raft group's clock.
 type Conditions struct {
 	Now int64
-	// Applied is the time of the last command that was applied. A delayed message is due by this time, and not by Now. So a
-	// new leader knows that a message with a later delivery time was never sent, and need not flag it as redelivered (G4).
+	// Applied is the time of the last applied command. A delayed message becomes due by Applied, not by Now: a message for time
+	// 10,000 still waits if Now is 10,050 and Applied is 9,900. A new leader therefore knows that a message with a delivery time
+	// after Applied was never sent, and need not flag the message as redelivered (G4).
 	Applied int64
-	// Mark is the committed high-water mark. No message after it is sent, unless Backlog.HasPriorityMark.
+	// Mark is the committed high-water mark, from which a new leader learns which messages may have been sent. No message with a
+	// higher seq is sent, unless Backlog.HasPriorityMark allows that.
 	Mark uint64
 	// Paused stops all sending.
 	Paused bool
-	// MayGrow is false while the cursor has more than its share of memory. The scan then stops, but the waiting messages and
-	// the oldest one are still sent.
+	// MayGrow is false while the cursor exceeds its share of memory. The scan then stops, but the waiting messages are still
+	// sent, and so is the backlog's oldest message; see Cursor.hasMemory.
 	MayGrow bool
-	// MayOvertake is false while there is no memory to send messages ahead of the scan. It implies MayGrow.
+	// MayOvertake is false while there is no memory to send high-priority messages ahead of the scan. MayOvertake implies
+	// MayGrow.
 	MayOvertake bool
 }
 
@@ -81,7 +87,7 @@ type Cursor struct {
 	exclusive bool
 	limits    model.Limits
 
-	// The Conditions.
+	// The latest Conditions; see Set.
 	now, applied    int64
 	mark            uint64
 	paused, mayGrow bool
@@ -98,19 +104,21 @@ type Cursor struct {
 	reads     readQueue
 	outcomes  outcomeQueue
 
-	// reconciled is false until all routers have reported what they hold. Until then the messages up to Start.MaybeSeen
-	// must wait, so table.next stays at the floor, and a provisional scan sends the later ones that are in no group.
+	// reconciled is false until all routers have reported which deliveries they hold. Until then, a router may hold any message
+	// up to Start.MaybeSeen, so table.next stays at the floor, and a provisional scan sends the later ungrouped messages. For
+	// example, if the floor is 100 and MaybeSeen is 612, the provisional scan begins with message 613. After Reconciled, the
+	// regular scan begins with message 101.
 	reconciled      bool
-	provisionalNext uint64 // where the provisional scan continues
+	provisionalNext uint64 // the seq after which the provisional scan continues
 
-	unparking        bool  // the parked entries have to be offered to a new consumer
-	nextDemotionEnd  int64 // when a demotion may end; 0 if none does
-	nextIsolationEnd int64 // when a trial may end; 0 if none does
-	repeatedlyFailed int   // the entries with failedRepeatedly; see immediateRetryMaxMessages
+	unparking        bool  // refile has to offer the parked entries to a newly active consumer
+	nextDemotionEnd  int64 // the next time at which a demotion may end, or 0
+	nextIsolationEnd int64 // the next time at which an isolation may end, or 0
+	repeatedlyFailed int   // the number of entries with failedRepeatedly; see immediateRetryMaxMessages
 	visits           int   // see TakeVisits
 }
 
-// New returns a cursor without consumers that is not yet reconciled.
+// New returns a cursor that has no consumers and is not yet reconciled.
 func New(cfg Config) *Cursor {
 	c := &Cursor{backlog: cfg.Backlog, pool: cfg.Pool, exclusive: cfg.Exclusive}
 	c.SetLimits(cfg.Limits)
@@ -128,7 +136,7 @@ func (c *Cursor) Reset(start Start, removed func(*Entry)) {
 	c.lanes.restart()
 }
 
-// Set updates the conditions. Call it before any other method whenever they may have changed.
+// Set updates the conditions. Whenever the conditions may have changed, call Set before any other method.
 func (c *Cursor) Set(conditions Conditions) {
 	c.now = conditions.Now
 	c.applied = conditions.Applied
@@ -159,26 +167,26 @@ func (c *Cursor) SetLimits(limits model.Limits) {
 	c.elect()
 }
 
-// Share makes an exclusive cursor shared. Its consumer keeps its deliveries.
+// Share makes an exclusive cursor shared. The current consumer keeps its deliveries.
 func (c *Cursor) Share() {
 	c.exclusive = false
 	c.SetLimits(c.limits)
 }
 
-// regroup rebuilds the groups if the limits change which messages belong together.
+// regroup rebuilds the groups if the cursor has become ordered, or has stopped being ordered.
 func (c *Cursor) regroup() {
 	ordered := c.exclusive || c.limits.MaxActiveConsumers == 1
 	if ordered == c.groups.ordered {
 		return
 	}
-	// Rescan takes the waiting messages out of their groups, and the scan files them into the new ones. Only the
-	// entries that are out have to be moved here.
+	// Rescan takes the waiting messages out of the old groups, and the scan files them into the new groups. Only the entries that
+	// are out have to be moved here.
 	c.Rescan()
 	var members []*Entry
 	for e := range c.Out {
 		e.group = nil
 		e.isBlocker = false
-		// A Withheld entry is about to be dropped or dead-lettered, and holds no group.
+		// A Withheld entry is about to be dropped or dead-lettered, and blocks no group.
 		if e.State != Withheld {
 			members = append(members, e)
 		}
@@ -189,7 +197,7 @@ func (c *Cursor) regroup() {
 		if g == nil {
 			continue
 		}
-		// Repeat for the new group what deliverTo, Settle and lock have counted in the old one.
+		// Rebuild the counts that deliverTo, Settle and lock had made in the old group.
 		if e.consumer != nil {
 			g.sent(e, c.now)
 		}
@@ -203,14 +211,14 @@ func (c *Cursor) regroup() {
 	}
 }
 
-// Rescan makes the scan file all waiting messages again, because their delivery or expiry times have changed.
+// Rescan makes the scan file all waiting messages again. Call Rescan when delivery or expiry times have changed.
 func (c *Cursor) Rescan() {
 	c.lanes.restart()
 	c.marks.beginRescan(c.table.next.Seq)
 	if _, first, ok := c.table.waiting.Min(); ok {
 		c.table.moveNext(shard.Position{Seq: first.Seq - 1, Totals: first.Before})
 	}
-	// All waiting entries now lie ahead. scanKnown files those that are in no list.
+	// All waiting entries now lie ahead of the scan. Unfile them, because scanKnown files only entries that are in no list.
 	c.table.ahead.Scan(func(_ uint64, e *Entry) bool {
 		if e.State == Waiting {
 			c.detach(e)
@@ -220,7 +228,7 @@ func (c *Cursor) Rescan() {
 	})
 }
 
-// Reconciled records that all routers have reported the deliveries that they hold. It may be called again.
+// Reconciled records that all routers have reported which deliveries they hold. Repeated calls have no effect.
 func (c *Cursor) Reconciled() {
 	if !c.reconciled {
 		c.reconciled = true
@@ -241,7 +249,7 @@ func (c *Cursor) newEntry(m *Message, h *History) *Entry {
 	return e
 }
 
-// Track returns the entry of an unsettled message. If it has none, it gets one that is Waiting.
+// Track returns the entry of an unsettled message. If the message has no entry, Track creates a Waiting entry.
 func (c *Cursor) Track(m *Message) *Entry {
 	e := c.table.find(m.Seq)
 	if e != nil {
@@ -250,14 +258,15 @@ func (c *Cursor) Track(m *Message) *Entry {
 	history := c.backlog.History(m)
 	e = c.newEntry(m, &history)
 	if e.isAhead {
-		c.table.insert(e) // a router that has not reported yet may have it, so it is left to the scan
+		c.table.insert(e) // A router that has not reported yet may hold the message, so leave the filing to the scan.
 	} else {
 		c.putBack(e)
 	}
 	return e
 }
 
-// Adopt records that x holds a Waiting message. An earlier leader has sent it, or the router of x was taken for dead.
+// Adopt records that x already holds a Waiting message, either because an earlier leader sent the message, or because the router
+// of x was wrongly presumed dead.
 func (c *Cursor) Adopt(x *Consumer, e *Entry) {
 	e.Redelivered = true
 	c.deliverTo(x, e)
@@ -266,17 +275,17 @@ func (c *Cursor) Adopt(x *Consumer, e *Entry) {
 // Refuse records that x has declared a message undeliverable under an earlier leader.
 func (c *Cursor) Refuse(x *Consumer, e *Entry) {
 	e.refuse(x)
-	c.refresh(e.group) // others may take what the owner refuses
+	c.refresh(e.group) // other consumers may take a message that the bucket's owner refuses
 }
 
-// Withhold keeps a message from all consumers, until [Cursor.Remove] or [Cursor.Release] is called for it. If a consumer has
-// the message, its outcome no longer counts.
+// Withhold keeps a message from all consumers until [Cursor.Remove] or [Cursor.Release] is called for the message. If a consumer
+// holds the message, that consumer's outcome is ignored.
 func (c *Cursor) Withhold(e *Entry) {
 	if e.consumer != nil {
 		e.Redelivered = true
 	}
 	if e.State == Settling {
-		// It may be released and get a new outcome, which Committed must not take for the one that was proposed.
+		// The entry may be released and get a new outcome, which Committed must not mistake for the proposed outcome.
 		c.outcomes.withdraw(e)
 	}
 	c.withhold(e)
@@ -285,8 +294,9 @@ func (c *Cursor) Withhold(e *Entry) {
 // Release makes a Withheld or Locked message Waiting again.
 func (c *Cursor) Release(e *Entry) { c.putBack(e) }
 
-// Remove forgets the messages in ranges, which have left the backlog without an outcome that the cursor has proposed. It
-// sorts the ranges, and calls removed for each entry in them, which still has its last state. removed may be nil.
+// Remove forgets the messages in ranges, which have left the backlog other than through an outcome that the cursor proposed.
+// Remove sorts ranges in place. Unless removed is nil, it is called for each entry in the ranges, while the entry still has its
+// last state.
 func (c *Cursor) Remove(ranges []shard.Range, removed func(*Entry)) {
 	slices.SortFunc(ranges, func(a, b shard.Range) int { return cmp.Compare(a.From, b.From) })
 	c.discardWithin(ranges, removed)
@@ -295,10 +305,10 @@ func (c *Cursor) Remove(ranges []shard.Range, removed func(*Entry)) {
 		case r.Through <= next:
 			// The scan has passed the range.
 		case r.From <= next+1:
-			// The scan is within the range or just before it, so it can skip the range without reading it.
+			// The scan is within the range or just before the range, and can skip these messages without reading them.
 			c.table.moveNext(shard.Position{Seq: r.Through, Totals: r.After})
 		}
-		// Even so, the provisional scan or a rescan may still reach these messages.
+		// In every case, the provisional scan or a rescan may still reach these messages, and must see that they are settled.
 		c.marks.expectHistory(r.Through)
 	}
 }
@@ -312,13 +322,14 @@ func (c *Cursor) discardWithin(ranges []shard.Range, removed func(*Entry)) {
 			removed(e)
 		}
 	}
-	// From the last to the first, or each message of a group would be offered just before it is discarded.
+	// Go from newest to oldest. Otherwise discarding a group's first message would offer the group's next message to the
+	// consumers, only for that message to be discarded too.
 	for _, e := range slices.Backward(entries) {
 		c.discard(e)
 	}
 }
 
-// The approximate heap sizes of an entry with its slots in the table and the index, and of a group with its slot.
+// The approximate heap sizes of an entry and of a group, including the slots in the table, the index and groupTable.byHash.
 const (
 	entryBytes = 232
 	groupBytes = 160
@@ -329,7 +340,7 @@ func (c *Cursor) Bytes() int64 {
 	return int64(c.table.len())*entryBytes + int64(len(c.groups.byHash))*groupBytes
 }
 
-// Shrink frees the memory that only entries which are gone have needed.
+// Shrink frees the cursor's empty maps, trees and queues.
 func (c *Cursor) Shrink() {
 	if len(c.table.out) == 0 {
 		c.table.out = nil

@@ -6,19 +6,20 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Message is what dispatch knows of a stored message. Times are elapsed milliseconds on the Raft group's clock.
+// Message is the metadata of a stored message. Time and Due are elapsed milliseconds on the Raft group's clock.
 type Message struct {
 	Seq    uint64
-	Before shard.Totals // the topic's running totals without the message
-	After  shard.Totals // and with it
-	Time   int64        // when it was stored
-	Due    int64        // when its delivery delay ends; 0 if it has none
-	Group  uint64       // the hash of its group-id (AMQP 3.2.4); 0 if it has none
+	Before shard.Totals // the feed's running totals before this message
+	After  shard.Totals // the same totals including this message
+	Time   int64        // when the message was stored
+	Due    int64        // when the delivery delay ends; 0 without a delay
+	Group  uint64       // the hash of the group-id (AMQP 3.2.4); 0 without a group-id
 
-	// The fields of shard.Expiry are separate, so that Priority fills their padding. That saves 16 bytes for each Entry.
+	// Until is the absolute expiry time in Unix milliseconds, and TTL is in milliseconds after Time. Each is 0 if not set. The
+	// two fields are not stored as a shard.Expiry, so that Priority can use the padding. That saves 16 bytes per allocated Entry.
 	Until    int64
 	TTL      uint32
-	Priority shard.Priority // the default if it has a group
+	Priority shard.Priority // always the default for a message in a group
 }
 
 // Expiry returns the message's TTL and absolute expiry time.
@@ -31,10 +32,10 @@ func (m *Message) Range() shard.Range {
 
 func (m *Message) end() shard.Position { return shard.Position{Seq: m.Seq, Totals: m.After} }
 
-// History is what has happened to a message before the cursor met it.
+// History is the delivery history that a message had before the cursor created an entry for the message.
 type History struct {
 	shard.DeliveryState
-	MaybeSeen bool // an earlier leader, or this one before a seek, may have sent it
+	MaybeSeen bool // an earlier leader, or this leader before a seek, may have sent the message
 }
 
 // State says where a message is. In every state but Waiting, the message is out.
@@ -42,73 +43,74 @@ type State uint8
 
 // The states of an Entry.
 const (
-	Waiting  State = iota // no consumer has it
-	Sent                  // a consumer has it, and has given no outcome
-	Settling              // its outcome is not committed yet
-	Locked                // no consumer has it, but a transaction may still settle it
-	Withheld              // it is about to be dropped or moved to another address
-	removed               // it has left the backlog
+	Waiting  State = iota // no consumer holds the message
+	Sent                  // a consumer holds the message, and has given no outcome
+	Settling              // the consumer's outcome is not committed yet
+	Locked                // no consumer holds the message, but a transaction may still settle it
+	Withheld              // the message is about to be dropped or moved to another address
+	removed               // the message has left the backlog
 )
 
-// An Entry is an unsettled message that the cursor keeps track of. The cursor owns it and reuses it, so a pointer to it is
-// valid only until the next call that changes the cursor. The caller may write SentAt and GapTicket, and no other field.
+// An Entry is the cursor's state for an unsettled message. The cursor owns and reuses entries, so an *Entry is valid only until
+// the next call that changes the cursor. The caller may write SentAt and GapTicket, and no other field.
 type Entry struct {
 	Message
 
-	SentAt    int64  // for the caller
-	GapTicket uint64 // for the caller
+	SentAt    int64  // for the caller; see Cursor.OldestUnacked
+	GapTicket uint64 // for the caller; see GapReports
 
-	// RetryAt is when its last redelivery delay ends or has ended. It is 0 unless the message is a retry, which takes turns with
-	// the other messages. It is set with the outcome.
+	// RetryAt is when the latest redelivery delay ends or ended, and is set by Settle. A nonzero RetryAt marks the message as a
+	// retry. Retries alternate with other messages; see Cursor.search.
 	RetryAt  int64
-	Attempts uint32 // unsuccessful deliveries so far; with Seq, it identifies a delivery
-	Failures uint32 // those that count toward max-deliveries
+	Attempts uint32 // unsuccessful deliveries so far; Seq and Attempts identify a delivery
+	Failures uint32 // the attempts that count toward max-deliveries
 
-	firstAttempt uint32 // Attempts when the entry was made
-	sentTo       uint32 // the union of Consumer.bit of those that have had it since then
+	firstAttempt uint32 // Attempts when the entry was created
+	sentTo       uint32 // the union of Consumer.bit of all consumers that have held this entry
 
-	Outcome     Outcome // valid while it is Settling
+	Outcome     Outcome // valid while State is Settling
 	State       State
-	Redelivered bool // a client may have seen it
+	Redelivered bool // a client may have seen the message
 
-	isDeadLetter     bool  // it is flagged as one, and is never sent again
+	isDeadLetter     bool  // the message is flagged as a dead letter, and is never sent again
 	acceptedLate     bool  // see Cursor.AcceptLate
-	isAhead          bool  // the scan has not passed it
-	isBlocker        bool  // it is Sent, and counts in group.blockers
-	isAwaited        bool  // it is Settling, and counts in outcomeQueue.awaited
-	failedRepeatedly bool  // it has had a second strike, and counts in Cursor.repeaters
-	returns          uint8 // how often in a row a consumer has returned it without a counted failure
-	list             list  // where the index has it; listNone unless it is Waiting
-	rank             int64 // its order in that list; see key
+	isAhead          bool  // the entry lies after table.next
+	isBlocker        bool  // the entry is Sent, and counts in group.blockers
+	isAwaited        bool  // the entry is Settling, and counts in outcomeQueue.awaited
+	failedRepeatedly bool  // the message has had a second strike, and counts in Cursor.repeatedlyFailed
+	returns          uint8 // consecutive returns without a counted failure; see freeReturns
+	list             list  // the index list that holds the entry; listNone unless State is Waiting
+	rank             int64 // the sort order in that list; see key
 
-	group      *group    // the group in which it takes its turn, or nil
-	consumer   *Consumer // set while it is Sent or Settling
+	group      *group    // the group that the entry is currently a member of, or nil
+	consumer   *Consumer // set while State is Sent or Settling
 	prev, next *Entry    // in Consumer.deliveries
-	returned   *returned // nil until a consumer has abandoned it, or returned it without a counted failure
+	returned   *returned // nil until the message is refused, abandoned, or returned without a counted failure
 }
 
 // returned holds the fields that few entries need.
 type returned struct {
-	lastBy    *Consumer   // the consumer that Entry.returns refers to
-	refusedBy []*Consumer // have declared it undeliverable-here (AMQP 3.4.5); sorted by id
-	oversize  Oversize    // of the last refusal
+	lastBy    *Consumer   // the consumer that last raised Entry.returns
+	refusedBy []*Consumer // the consumers that answered undeliverable-here (AMQP 3.4.5); sorted by id
+	oversize  Oversize    // set if the last delivery exceeded the link's max-message-size
 	suspicion suspicion
 }
 
-// Oversize is the size of a message, and the max-message-size of a link that it exceeds. Both are in bytes.
+// Oversize is the size of a message, and the link's max-message-size that the message exceeds. Both are in bytes.
 type Oversize struct{ Size, Limit uint64 }
 
-// Consumer returns the consumer that has the message, or nil unless it is Sent or Settling.
+// Consumer returns the consumer that holds the message, or nil unless the entry is Sent or Settling.
 func (e *Entry) Consumer() *Consumer { return e.consumer }
 
-// awaitsScan reports whether the entry is neither out nor filed.
+// awaitsScan reports whether the entry is Waiting but in no list, so that the scan still has to file the entry.
 func (e *Entry) awaitsScan() bool { return e.State == Waiting && e.list == listNone }
 
-// freeReturns is how often in a row a message may be returned without a counted failure before that counts as a strike.
-// Qpid JMS releases the message when a listener throws, and that must not loop at full speed.
+// freeReturns is how often in a row a message may be returned without a counted failure and get no strike. So the third release
+// in a row is the first strike. Qpid JMS releases the message when a listener throws, and that must not loop at full speed.
 const freeReturns = 2
 
-// strikes returns how often the message has caused trouble: its failures, and its returns beyond freeReturns.
+// strikes returns the message's counted failures (those that count toward max-deliveries) plus the returns beyond freeReturns.
+// Strikes lengthen the redelivery delay, and can make the message a blocker (see group).
 func (e *Entry) strikes() uint32 { return e.Failures + e.excessReturns() }
 
 func (e *Entry) excessReturns() uint32 { return uint32(max(int(e.returns)-freeReturns, 0)) }
@@ -117,7 +119,7 @@ func (e *Entry) excessReturns() uint32 { return uint32(max(int(e.returns)-freeRe
 func (e *Entry) countReturn(x *Consumer) {
 	r := e.ensureReturned()
 	if r.lastBy != nil && r.lastBy.left {
-		// A consumer that closes returns all that it has prefetched, which says nothing about the message.
+		// A consumer that closes returns every prefetched message, which says nothing about this message.
 		e.returns = 0
 	}
 	r.lastBy = x
@@ -151,7 +153,7 @@ func (e *Entry) ensureReturned() *returned {
 	return e.returned
 }
 
-// A Pool keeps unused entries for the cursors of one goroutine, so that steady traffic allocates none. The zero value is
+// A Pool keeps unused entries for the cursors of one goroutine, so that steady traffic allocates no entries. The zero value is
 // ready to use.
 type Pool struct{ free []*Entry }
 

@@ -8,17 +8,17 @@ type Obstacle uint8
 // The obstacles, from the least to the most specific.
 const (
 	NoCredit   Obstacle = iota // no active consumer has credit
-	WindowFull                 // one has credit, but has reached max-in-flight
-	Isolating                  // one has credit, but gets one message at a time because of suspects
-	Stalled                    // one has credit and room, but its router has no memory
-	NoObstacle                 // one can take a message
+	WindowFull                 // a consumer has credit, but has reached max-in-flight
+	Isolating                  // a consumer has credit, but is in isolation and gets one message at a time
+	Stalled                    // a consumer has credit and room, but the router has no memory
+	NoObstacle                 // a consumer can take a message
 )
 
 // Tally counts the waiting messages of one kind.
 type Tally struct {
 	Count int
-	Seq   uint64 // the oldest; of Delayed and Backoff, the one that is due first
-	Until int64  // when that one is due
+	Seq   uint64 // the oldest message; for Delayed and Backoff, the message that is due first
+	Until int64  // for Delayed and Backoff, when Seq is due
 }
 
 func (t *Tally) add(e *Entry) {
@@ -28,23 +28,23 @@ func (t *Tally) add(e *Entry) {
 	t.Count++
 }
 
-// Explanation says where the messages that the scan has passed are, and why. Each waiting message is in one Tally.
+// Explanation says why the scanned messages are still waiting. Each waiting message counts in exactly one Tally.
 type Explanation struct {
 	Obstacle Obstacle
-	Ordered  bool // all messages form one group, so those that the scan has not passed wait for that group too
+	Ordered  bool // all messages form one group, so the unscanned messages wait for that group too
 
-	Delayed     Tally // their delivery delay is running, or their expiry is in doubt
-	Backoff     Tally // their redelivery delay is running, or a blocker holds their group
-	Grouped     Tally // they wait for earlier messages of their group, or for its consumer
-	Reserved    Tally // some consumers have ruled them out, and the others cannot take a message now
-	Unselected  Tally // no active consumer selects them
-	Refused     Tally // the active consumers that select them have declared them undeliverable
-	Oversized   Tally // they were too large for their last consumer
+	Delayed     Tally // the delivery delay is running, or the expiry is in doubt
+	Backoff     Tally // the redelivery delay is running, or a blocker holds up the group
+	Grouped     Tally // waiting for earlier messages of the group, or for the group's consumer
+	Reserved    Tally // ruled out by some consumers, while the others cannot take a message now
+	Unselected  Tally // selected by no active consumer
+	Refused     Tally // declared undeliverable by every active consumer whose selector matches
+	Oversized   Tally // too large for the last consumer
 	Oversize    Oversize
 	HasStandbys bool
 }
 
-// Explain describes the cursor for an operator. It takes time in proportion to the available and parked messages.
+// Explain describes the cursor for an operator. The cost is linear in the number of available and parked messages.
 func (c *Cursor) Explain() Explanation {
 	x := Explanation{
 		Ordered: c.groups.ordered,
@@ -59,7 +59,7 @@ func (c *Cursor) Explain() Explanation {
 	for _, l := range [...]list{listReady, listRetry, listParked} {
 		ruledOut := c.consumers.ruledOutByAll(l)
 		c.index.ascend(l, key{}, func(e *Entry) bool {
-			// A skipped message of a group may just be for another consumer, so only parking rules it out.
+			// A grouped message may be skipped just because another consumer has precedence, so it is ruled out only if parked.
 			isRuledOut := l == listParked || (e.group == nil && e.key().compare(ruledOut) <= 0)
 			c.classify(&x, e, isRuledOut)
 			return true
@@ -90,7 +90,7 @@ func (s *consumerSet) obstacleOf(x *Consumer) Obstacle {
 	return NoObstacle
 }
 
-// ruledOutByAll returns the key up to which mayTake has told every active consumer to skip the entries of l.
+// ruledOutByAll returns the key up to which every active consumer has ruled out the entries of l.
 func (s *consumerSet) ruledOutByAll(l list) (k key) {
 	for i, x := range s.active {
 		if start := x.search.in(l).start(); i == 0 || start.compare(k) < 0 {
@@ -100,14 +100,14 @@ func (s *consumerSet) ruledOutByAll(l list) (k key) {
 	return k
 }
 
-// hasRefusalsFromAll reports whether all active consumers have declared e undeliverable. A consumer without credit has not
-// looked at it since, but a refusal needs no payload.
+// hasRefusalsFromAll reports whether all active consumers have declared e undeliverable. Unlike ruledOutByAll, this check covers
+// consumers that have had no credit to search since refusing e. The check needs no payload.
 func (s *consumerSet) hasRefusalsFromAll(e *Entry) bool {
 	hasNotRefused := func(x *Consumer) bool { return !e.isRefusedBy(x) }
 	return e.hasRefusals() && !slices.ContainsFunc(s.active, hasNotRefused)
 }
 
-// classify adds an available or parked entry to its tally. isRuledOut means that no active consumer will take it.
+// classify adds an available or parked entry to the right Tally. isRuledOut means that no active consumer will take e.
 func (c *Cursor) classify(x *Explanation, e *Entry, isRuledOut bool) {
 	isRuledOut = isRuledOut || c.consumers.hasRefusalsFromAll(e)
 	switch {
@@ -119,7 +119,7 @@ func (c *Cursor) classify(x *Explanation, e *Entry, isRuledOut bool) {
 	case isRuledOut && e.hasRefusals():
 		x.Refused.add(e)
 	case e.group != nil:
-		// A parked entry has left its group, so it does not count here.
+		// A parked entry has left its group, and so does not reach this case.
 		x.Grouped.add(e)
 	case isRuledOut:
 		x.Unselected.add(e)
@@ -128,16 +128,16 @@ func (c *Cursor) classify(x *Explanation, e *Entry, isRuledOut bool) {
 	}
 }
 
-// Hold describes the groups that failing messages hold.
+// Hold describes the message groups that are held up by a failing message.
 type Hold struct {
-	Groups  int    // how many there are
-	Waiting int    // how many later messages wait for them, apart from those that the scan has not passed
-	Seq     uint64 // the message that has held its group the longest
-	Since   int64  // since when
+	Groups  int    // the number of such groups
+	Waiting int    // the number of scanned messages that wait behind the failing messages
+	Seq     uint64 // the message that has held up a group the longest
+	Since   int64  // when Seq began to hold up the group
 }
 
-// Hold returns the groups in which a message has failed and later ones have to wait for it. An ordered cursor does not read
-// ahead, so its group counts even if no later message is known. It takes time in proportion to the failing groups.
+// Hold describes the groups in which later messages have to wait for a failed message. An ordered cursor does not read ahead, so
+// its group counts even if no later message is known. The cost is linear in the number of failing groups.
 func (c *Cursor) Hold() (h Hold) {
 	for g := range c.groups.failing {
 		later := g.waiting
@@ -158,7 +158,7 @@ func (c *Cursor) Hold() (h Hold) {
 	return h
 }
 
-// IsRefusedByAll reports whether e is Waiting, and no active consumer takes it.
+// IsRefusedByAll reports whether e is Waiting, and no active consumer will take the message.
 func (c *Cursor) IsRefusedByAll(e *Entry) bool {
 	switch {
 	case e.list == listParked:

@@ -1,8 +1,9 @@
 package dispatch
 
-// This file has the transitions of an entry. Each keeps the table, the index, the group and the consumer in step.
+// This file has the state transitions of an entry. Each transition keeps the table, the index, the group and the consumer
+// consistent.
 
-// putBack makes an entry Waiting, whatever its state.
+// putBack makes an entry Waiting, from any state.
 func (c *Cursor) putBack(e *Entry) {
 	g := c.detach(e)
 	c.table.setState(e, Waiting)
@@ -15,7 +16,7 @@ func (c *Cursor) deliverTo(x *Consumer, e *Entry) {
 	c.detach(e)
 	c.table.setState(e, Sent)
 	e.sentTo |= x.bit()
-	e.RetryAt = min(e.RetryAt, c.now) // it stays a retry if the consumer releases it unseen
+	e.RetryAt = min(e.RetryAt, c.now) // the message stays a retry if x releases it unseen
 	c.consumers.assign(x, e)
 	if x.deliveries.first == e {
 		x.oldestSince = c.now
@@ -32,7 +33,7 @@ func (c *Cursor) deliverTo(x *Consumer, e *Entry) {
 	c.refresh(g)
 }
 
-// lock makes a Waiting entry Locked. It keeps holding its group, so that a rollback reorders nothing (G3).
+// lock makes a Waiting entry Locked. The entry still holds up its group, so that a rollback reorders nothing (G3).
 func (c *Cursor) lock(e *Entry) {
 	c.detach(e)
 	c.table.setState(e, Locked)
@@ -42,7 +43,7 @@ func (c *Cursor) lock(e *Entry) {
 	}
 }
 
-// withhold makes an entry Withheld. It holds no group, so a dead-letter queue that is full stops nothing else.
+// withhold makes an entry Withheld. The entry leaves its group, so that a full dead-letter queue blocks no other message.
 func (c *Cursor) withhold(e *Entry) {
 	g := c.detach(e)
 	c.groups.leave(e)
@@ -50,7 +51,7 @@ func (c *Cursor) withhold(e *Entry) {
 	c.refresh(g)
 }
 
-// park takes an available entry that every active consumer refuses out of its group.
+// park moves an available entry that every active consumer refuses to listParked, so that the rest of the group can continue.
 func (c *Cursor) park(e *Entry) {
 	g := c.detach(e)
 	c.groups.leave(e)
@@ -58,7 +59,7 @@ func (c *Cursor) park(e *Entry) {
 	c.refresh(g)
 }
 
-// delay makes a Waiting entry wait like one with a delivery delay, outside its group. A rescan ends the wait.
+// delay takes a Waiting entry out of its group, and files the entry in listDelayed until the given time. A rescan ends the wait.
 func (c *Cursor) delay(e *Entry, until int64) {
 	g := c.detach(e)
 	c.groups.leave(e)
@@ -76,19 +77,19 @@ func (c *Cursor) discard(e *Entry) {
 		c.repeatedlyFailed--
 	}
 	if e.isAhead {
-		// The scan has yet to reach the message. Without the entry, it must ask for the History.
+		// The scan has yet to reach the message, and without the entry only the History shows what happened to the message.
 		c.marks.expectHistory(e.Seq)
 	}
 	if e.State == Settling {
-		e.State = removed // the outcome queue still points to it
+		e.State = removed // the outcome queue still points to e
 	} else {
 		c.pool.put(e)
 	}
 	c.refresh(g)
 }
 
-// detach undoes all that the present state of e counts for, except its place in the table and its membership in its group.
-// It returns that group, or nil. The caller must give e a new state, and then refresh the group.
+// detach removes e from the index, from the consumer and from all counts, but not from the table or the group's members. It
+// returns the group, or nil. The caller must give e a new state, and then refresh the group.
 func (c *Cursor) detach(e *Entry) *group {
 	g := e.group
 	if g != nil {
@@ -105,17 +106,17 @@ func (c *Cursor) detach(e *Entry) *group {
 	return g
 }
 
-// file puts a Waiting entry, which its group does not count, into the list where it belongs.
+// file puts a Waiting entry into the right list. The entry must not yet be counted in group.waiting.
 func (c *Cursor) file(e *Entry) {
 	switch {
 	case e.Due > c.applied:
-		// A delayed message does not hold its group. It joins the group when it is due.
+		// A delayed message does not hold up its group, and joins the group only when due.
 		c.groups.leave(e)
 		c.index.file(e, listDelayed, e.Due)
 	case !c.groups.isGrouped(&e.Message):
 		c.offer(e)
 	case e.isAhead:
-		// Earlier messages of its group may not have been scanned. The scan files it when it gets there.
+		// Earlier messages of the group may not have been scanned yet, so leave e unfiled until the scan reaches e.
 		c.groups.leave(e)
 		c.index.unfile(e)
 	default:
@@ -125,14 +126,14 @@ func (c *Cursor) file(e *Entry) {
 		if e.strikes() > 0 {
 			c.groups.noteFailing(e, c.now)
 		}
-		// Behind the present head, e changes nothing about whose turn it is.
+		// If e is behind the group's head, the group's next message stays the same.
 		if g.head == nil || e.Seq < g.head.Seq {
 			c.refresh(g)
 		}
 	}
 }
 
-// offer files an entry whose turn it is, and tells the consumers if they can take it now.
+// offer files an entry that is ungrouped or next in its group. If the entry is available now, offer notifies the consumers.
 func (c *Cursor) offer(e *Entry) {
 	l := listReady
 	rank := c.lanes.rankOf(&e.Message)
@@ -144,21 +145,22 @@ func (c *Cursor) offer(e *Entry) {
 	if e.list != l || e.rank != rank {
 		c.index.file(e, l, rank)
 	}
-	// Even an entry that has not moved is announced, because a change in its group may let other consumers take it.
+	// Announce e even if e has not moved, because a change in the group may have made other consumers eligible.
 	c.announce(e)
 }
 
-// refresh offers the first waiting message of a group, after anything about the group has changed. g may be nil.
+// refresh offers the first waiting message of a group. Call refresh after any change to the group. g may be nil.
 func (c *Cursor) refresh(g *group) {
 	if g == nil || g.waiting == 0 {
 		return
 	}
-	// The head is not in listBehind. An older message that has come back is, and replaces it.
+	// g.head is not in listBehind. A message that a consumer has returned is filed in listBehind first, and replaces g.head if
+	// the returned message is older.
 	first := g.head
 	if behind := c.index.firstBehind(g); first == nil || (behind != nil && behind.Seq < first.Seq) {
 		first = behind
 	}
-	// A message that is out may be about to return, and no later one may pass it (G3).
+	// A message that is out may be about to return, and must not be overtaken (G3).
 	if g.awaitsOutcomes() {
 		first = nil
 	}
@@ -171,8 +173,8 @@ func (c *Cursor) refresh(g *group) {
 	}
 }
 
-// refile moves some of the entries whose wait has ended, and reports whether there were any. All of them must be moved
-// before a message is picked, or a later message could overtake them.
+// refile moves a bounded number of the entries whose wait has ended, and reports whether there were any. Step must move all such
+// entries before picking a message, or a later message could overtake them.
 func (c *Cursor) refile() (moved bool) {
 	visitLimit := c.visits + maxStepVisits
 	for n := 0; n < maxStepEntries && c.visits < visitLimit; n++ {
@@ -181,7 +183,7 @@ func (c *Cursor) refile() (moved bool) {
 		} else if e := c.index.first(listBackoff); e != nil && e.rank <= c.now {
 			c.offer(e)
 		} else if c.unparking && c.index.counts[listParked] > 0 {
-			// All active consumers had refused these entries, but another one has become active since.
+			// All active consumers had refused these entries, but another consumer has become active since.
 			c.file(c.index.first(listParked))
 		} else {
 			c.unparking = false

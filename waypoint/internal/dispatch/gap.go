@@ -8,46 +8,55 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// GapReports decides which of a cursor's drops each delivery reports, and how far the gap may be acknowledged (G6). No two
-// outstanding deliveries report the same drop, and a drop is acknowledged only when a delivery that reported it is accepted.
+// GapReports decides which of a cursor's drops each delivery reports, and how far the gap may be acknowledged (G6). The gap
+// consists of the dropped messages that the subscriber has not acknowledged yet. No two outstanding deliveries report the same
+// drop, and a drop is acknowledged only when a delivery that reported the drop is accepted.
 //
-// A report covers a span of gap versions (see model.Gap). Spans do not overlap, so no two links count the same drop. When
-// a delivery ends in any way but being accepted, its span is free again, and goes with the next delivery. If that is on the
-// same link, the store client removes the repeated report, and accepting the delivery still acknowledges it.
+// A subscription numbers its drops 1, 2, 3 and so on. These numbers are called versions (see model.Gap), and a report covers a
+// span of versions. Spans do not overlap, so no two links count the same drop. When a delivery ends without being accepted, the
+// span becomes free, and the next delivery reports the span again. If both deliveries use the same link, the store client removes
+// the repeated report, but accepting the second delivery still acknowledges the span.
 //
-// The shard acknowledges a gap only from its start. So an accepted report waits here until all earlier ones are accepted.
-// Acknowledging those along with it was rejected: they may be with another link, which may never see them.
+// The shard can acknowledge only a prefix of the gap, so an accepted span waits here until all earlier spans are accepted. It
+// would be wrong to acknowledge the earlier spans along with a later span, because they may have gone to another link, whose
+// consumer may never see them.
 //
-// A delivery remembers its report as one number, the ticket. 0 means no report, and every method accepts it.
-// The zero value is ready for use. The number of spans is at most about twice the number of outstanding deliveries.
+// For example, delivery A reports the drops 1 to 5, and delivery B reports 6 to 8. B is accepted, but nothing can be acknowledged
+// yet. A is released, so the next delivery, C, reports 1 to 5 again. When C is accepted, TakeAck returns 8.
+//
+// A delivery remembers its report by a ticket, which is the span's last version: 5 for A, and 8 for B. Ticket 0 means no report,
+// and is valid in every method. The zero GapReports is ready for use. The number of spans is at most about twice the number of
+// outstanding deliveries.
 type GapReports struct {
 	Latest    uint64    // the version of the shard's gap; 0 if there is none
-	committed uint64    // the versions through this one are acknowledged in the shard, or in a proposed command
-	spans     []gapSpan // the versions above committed that are taken; ordered, and no two accepted ones touch
+	committed uint64    // the last version that is acknowledged in the shard, or in a proposed command
+	spans     []gapSpan // the reported versions above committed; sorted, with adjacent accepted spans merged
 
-	// frontier is the end of the last report that included the newest drop, and frontierTotalByCause is Cursor.GapTotalByCause then.
+	// frontier is the last version of the latest report that included the newest drop. frontierTotalByCause is
+	// shard.Cursor.GapTotalByCause at the time of that report.
 	frontier             uint64
 	frontierTotalByCause [model.NumCauses]uint64
 }
 
-// gapSpan is the versions above after, through through. While it is not accepted, through is its ticket.
+// gapSpan is the range of versions (after, through]. Until the span is accepted, through is the span's ticket.
 type gapSpan struct {
 	after, through uint64
 	accepted       bool
 }
 
-// Update must be called when the cursor is opened, and after each drop or seek.
+// Update records the shard's current gap. Call Update when the cursor is opened, and after each drop or seek.
 func (g *GapReports) Update(gap *model.Gap) {
 	g.Latest = gap.Version
 	if gap.After <= g.committed {
 		return
 	}
-	// Nothing is left to report up to there: it was acknowledged under an earlier leader, or undone by a seek.
+	// The drops through gap.After need no report, because they were acknowledged under an earlier leader, or undone by a seek.
 	g.committed = gap.After
 	g.spans = slices.DeleteFunc(g.spans, func(s gapSpan) bool { return s.through <= g.committed })
 }
 
-// firstFree returns the first versions that no report covers, and the index for their span. It is empty if there are none.
+// firstFree returns the first span that no report covers, and where to insert that span in spans. The span is empty if every
+// version is covered.
 func (g *GapReports) firstFree() (index int, free gapSpan) {
 	free = gapSpan{after: g.committed, through: g.Latest}
 	for i, s := range g.spans {
@@ -60,7 +69,8 @@ func (g *GapReports) firstFree() (index int, free gapSpan) {
 	return len(g.spans), free
 }
 
-// Send returns the report for a delivery that is about to be sent, and its ticket. It calls cursor only if a report is due.
+// Send returns the report and the ticket for a delivery that is about to be sent, or nil and 0 if no report is due. Send calls
+// cursor only if a report is due.
 func (g *GapReports) Send(cursor func() (shard.Cursor, bool)) (report *model.Gap, ticket uint64) {
 	if _, free := g.firstFree(); free.through <= free.after {
 		return nil, 0
@@ -99,7 +109,8 @@ func clipGap(gap model.Gap, s gapSpan) *model.Gap {
 	return &part
 }
 
-// correctCauses makes the causes exact in a report of the newest drops, which has often been cut out of a merged range.
+// correctCauses makes report.Causes exact in a report of the newest drops. Such a report is often clipped from a merged range,
+// for which Gap.Keep can only estimate the causes.
 func (g *GapReports) correctCauses(report *model.Gap, totals *[model.NumCauses]uint64) {
 	var causes [model.NumCauses]uint64
 	var messages uint64
@@ -115,8 +126,8 @@ func (g *GapReports) correctCauses(report *model.Gap, totals *[model.NumCauses]u
 	g.frontierTotalByCause = *totals
 }
 
-// Adopt records the report of a delivery that a reattaching link still has, and returns its ticket. That is 0 if the drops
-// have been reported again or acknowledged meanwhile.
+// Adopt records the report of a delivery that a reattaching link still holds, and returns the ticket. The ticket is 0 if the
+// drops have been reported again or acknowledged meanwhile.
 func (g *GapReports) Adopt(after, through uint64) (ticket uint64) {
 	after = max(after, g.committed)
 	index, _ := g.search(after + 1)
@@ -128,14 +139,14 @@ func (g *GapReports) Adopt(after, through uint64) (ticket uint64) {
 	return through
 }
 
-// search returns the index of the first span that ends at or after version, and whether version is its ticket.
+// search returns the index of the first span that ends at or after version, and whether version is that span's ticket.
 func (g *GapReports) search(version uint64) (index int, isTicket bool) {
 	index, found := slices.BinarySearchFunc(g.spans, version, func(s gapSpan, v uint64) int { return cmp.Compare(s.through, v) })
 	return index, found && !g.spans[index].accepted
 }
 
-// Returned frees the report of a delivery that was not accepted: it was released, rejected, lost, dropped, or undone by
-// a seek. It clears the ticket, which a later report may get.
+// Returned frees the report of a delivery that was released, rejected, lost, dropped, or undone by a seek. Returned also clears
+// *ticket, because a later report may get the same number.
 func (g *GapReports) Returned(ticket *uint64) {
 	if i, ok := g.search(*ticket); ok {
 		g.spans = slices.Delete(g.spans, i, i+1)
@@ -151,7 +162,7 @@ func (g *GapReports) Accepted(ticket *uint64) {
 		return
 	}
 	g.spans[i].accepted = true
-	// In this order, because joining at i-1 first would shift the span at i.
+	// The order matters, because joining at i-1 first would shift the span at i.
 	g.joinWithNext(i)
 	g.joinWithNext(i - 1)
 }
@@ -172,7 +183,7 @@ func (g *GapReports) HasAck() bool {
 	return len(g.spans) > 0 && g.spans[0].accepted && g.spans[0].after <= g.committed
 }
 
-// TakeAck returns the version for a shard.AckGap, which the caller must propose. It requires HasAck.
+// TakeAck returns the version for a shard.AckGap, which the caller must propose. HasAck must be true.
 func (g *GapReports) TakeAck() (version uint64) {
 	g.committed = g.spans[0].through
 	g.spans = slices.Delete(g.spans, 0, 1)

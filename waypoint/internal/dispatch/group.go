@@ -2,31 +2,34 @@ package dispatch
 
 import "slices"
 
-// A group is a set of messages that go out in order, to one consumer at a time. It exists only while it has messages that
-// are waiting or with a consumer, so memory does not depend on the number of group-ids.
+// A group is a message group: messages that are sent in order, to one consumer at a time. A group exists only while some of its
+// messages are waiting or with a consumer, so memory does not depend on the number of group-ids.
 //
-// Groups choose order over progress. A failed message holds its group until it is sent again. From its second failure on
-// it is a blocker, and while a blocker is out, only other failed messages follow it. Otherwise each retry of a message that
-// always fails would let one prefetch overtake it, which is neither order nor progress.
+// Groups prefer order to progress. A failed message holds up the group until the message is sent again. From the second strike on
+// (see Entry.strikes), the message is a blocker: while a blocker is in flight, only other failed messages may follow. Otherwise
+// each retry of a poison message would let a whole prefetch overtake the message, which gives neither order nor progress.
+//
+// For example, message 1 has failed twice, and is sent again at time 10 s. Messages 2 and 3 of the group have never failed, so
+// they wait until the consumer settles message 1, but at most until time 15 s (blockerHold is 5 s).
 type group struct {
 	hash    uint64 // 0 for the group of an ordered cursor
-	members int    // the entries that point to it
+	members int    // the number of entries whose Entry.group points here
 
-	waiting int    // its entries in listBehind, plus head
-	head    *Entry // the first of them, if it is its turn; nil while it awaitsOutcomes
+	waiting int    // the number of members in listBehind, plus 1 if head is set
+	head    *Entry // the first waiting member, which has been offered; nil while awaitsOutcomes is true
 
-	// holders have its entries that are Sent or Settling. There are several only if a router that was taken for dead is back,
-	// or the cursor has just become ordered.
+	// holders are the consumers that hold the group's Sent and Settling entries. There are several holders only if a router that
+	// was presumed dead has come back, or the cursor has just become ordered.
 	holders []groupHolder
 
-	// undecided counts its entries that are out and may return without being sent again: those whose failure is being
-	// committed, and those that are Locked. No later message may pass them.
+	// undecided counts the members that are out, and may become Waiting with no further action by a consumer: Locked entries, and
+	// entries whose failure is being committed. No later message may overtake these entries.
 	undecided int
 
-	blockers  int   // how many of its Sent entries are blockers
-	holdUntil int64 // when they stop holding the group
+	blockers  int   // the number of Sent members that are blockers
+	holdUntil int64 // when the blockers stop holding up the group
 
-	failing      *Entry // the message that holds it, from its first failure until it is settled; may be nil
+	failing      *Entry // the message that holds up the group, from first failure until settlement; may be nil
 	failingSince int64
 
 	polls *[audiences]poll // nil until a consumer has had to leave a message to others
@@ -41,8 +44,8 @@ type groupHolder struct {
 const (
 	// blockerStrikes is the number of strikes that makes a message a blocker.
 	blockerStrikes = 2
-	// blockerHold is for how many milliseconds a blocker that is out holds its group. A consumer that commits batches may
-	// need further messages before it can settle the blocker.
+	// blockerHold is the longest time, in milliseconds, for which a blocker in flight holds up the group. The time is limited
+	// because a consumer that commits in batches may need further messages before it can settle the blocker.
 	blockerHold = 5000
 )
 
@@ -53,7 +56,7 @@ func (g *group) isWithOther(x *Consumer) bool {
 	return g != nil && slices.ContainsFunc(g.holders, func(h groupHolder) bool { return h.consumer != x })
 }
 
-// countHeld adds n to the entries that x has.
+// countHeld adds n to the number of the group's entries that x holds.
 func (g *group) countHeld(x *Consumer, n int) {
 	i := slices.IndexFunc(g.holders, func(h groupHolder) bool { return h.consumer == x })
 	if i < 0 {
@@ -75,15 +78,15 @@ func (g *group) heldUntil(e *Entry) int64 {
 	return g.holdUntil
 }
 
-// awaitsOutcomes reports whether the group sends nothing until more is known about its messages that are out.
+// awaitsOutcomes reports whether the group must send nothing, because an undecided member may still return.
 func (g *group) awaitsOutcomes() bool { return g.undecided > 0 }
 
-// isTurnOf reports whether e, which is in none of the lists, may go out now. g may be nil.
+// isTurnOf reports whether the group allows e, which is in no list, to be sent now. g may be nil.
 func (g *group) isTurnOf(e *Entry, now int64) bool {
 	return g == nil || (g.waiting == 0 && !g.awaitsOutcomes() && g.heldUntil(e) <= now)
 }
 
-// sent records that e has gone to its consumer.
+// sent records that e has been sent to e.consumer.
 func (g *group) sent(e *Entry, now int64) {
 	g.countHeld(e.consumer, 1)
 	if e.strikes() >= blockerStrikes {
@@ -124,7 +127,7 @@ func (g *group) subtract(e *Entry) {
 
 // groupTable holds the groups of a cursor.
 type groupTable struct {
-	ordered bool  // all messages are in whole
+	ordered bool  // all messages belong to a single group, groupTable.whole
 	whole   group // not in byHash, so that an ordered cursor needs no lookup per message
 	byHash  map[uint64]*group
 	failing map[*group]struct{} // the groups that have a failing message
@@ -134,7 +137,7 @@ type groupTable struct {
 // isGrouped reports whether a message has to keep its order.
 func (t *groupTable) isGrouped(m *Message) bool { return t.ordered || m.Group != 0 }
 
-// find returns the group of a message, or nil if it has none or the group has no members.
+// find returns the group of a message, or nil if the message is ungrouped or the group has no members.
 func (t *groupTable) find(m *Message) *group {
 	switch {
 	case t.ordered:
@@ -145,7 +148,7 @@ func (t *groupTable) find(m *Message) *group {
 	return t.byHash[m.Group]
 }
 
-// join makes e a member of its group, and returns the group. It returns nil if e has none.
+// join makes e a member of its group, and returns the group, or nil if e is ungrouped.
 func (t *groupTable) join(e *Entry) *group {
 	if e.group != nil || !t.isGrouped(&e.Message) {
 		return e.group
@@ -163,14 +166,14 @@ func (t *groupTable) join(e *Entry) *group {
 	return g
 }
 
-// leave ends the membership of e, which the group must no longer count in any other way.
+// leave ends the membership of e. The group's other counts must already exclude e; see subtract.
 func (t *groupTable) leave(e *Entry) {
 	g := e.group
 	if g == nil {
 		return
 	}
 	e.group = nil
-	g.polls = nil // after a seek the message comes back without its refusals
+	g.polls = nil // after a seek the message comes back without refusals, so a poll would be stale
 	if g.failing == e {
 		g.failing = nil
 		delete(t.failing, g)
@@ -181,7 +184,7 @@ func (t *groupTable) leave(e *Entry) {
 	}
 }
 
-// noteFailing records that e, a member with strikes, holds its group. The oldest such message is the one that is named.
+// noteFailing records that e, a member with strikes, holds up the group. group.failing keeps the oldest such member.
 func (t *groupTable) noteFailing(e *Entry, now int64) {
 	g := e.group
 	if g.failing != nil && g.failing.Seq <= e.Seq {

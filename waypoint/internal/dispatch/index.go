@@ -6,24 +6,24 @@ import (
 	"github.com/tidwall/btree"
 )
 
-// list names one list of the index. The comments give the rank by which each is ordered; ties go by seq.
+// list identifies a list of the index. Each list is sorted by Entry.rank, and then by seq.
 type list uint8
 
 const (
-	listNone    list = iota // the entry is out, or waits for the scan to reach it
-	listReady               // 0, or see lanes.rankOf: may be sent now
-	listRetry               // the end of its redelivery delay, which has passed: may be sent now
-	listBackoff             // the time until which it has to wait, because it or its group has failed
-	listDelayed             // the end of its delivery delay, or Backlog.InDoubtUntil
-	listBehind              // the hash of its group: an earlier message of the group must go first
-	listParked              // 0: every active consumer refuses it, so it has left its group
+	listNone    list = iota // the entry is out, or the scan has yet to file the entry
+	listReady               // may be sent now; the rank is 0, or lanes.rankOf with priorities
+	listRetry               // may be sent now; the rank is the time at which the redelivery delay ended
+	listBackoff             // waits after a failure of the message or in the group; the rank is the end of the wait
+	listDelayed             // not due yet; the rank is the end of the delivery delay, or Backlog.InDoubtUntil
+	listBehind              // waits for an earlier message of the group; the rank is the group's hash
+	listParked              // refused by every active consumer, and taken out of the group; the rank is 0
 	numLists
 )
 
 // isAvailable reports whether consumers take messages from the list.
 func (l list) isAvailable() bool { return l == listReady || l == listRetry }
 
-// key is the place of an entry within its list. The zero key precedes every entry of an available list.
+// key is the position of an entry within a list. The zero key precedes every entry of an available list.
 type key struct {
 	rank int64
 	seq  uint64
@@ -41,13 +41,14 @@ func (k key) before() key { return key{k.rank, k.seq - 1} }
 
 func (e *Entry) key() key { return key{e.rank, e.Seq} }
 
-// index holds the lists of Waiting entries. They share one tree, which exists only while an entry is filed.
+// index holds the lists of Waiting entries. All lists share a tree, which is allocated when the first entry is filed.
+// Cursor.Shrink frees the tree when no entries are left.
 type index struct {
 	tree   *btree.BTreeG[*Entry]
 	pivot  *Entry // for searching the tree without an allocation
 	counts [numLists]int
 
-	// hints remember the last place in each list, because most lookups are at or next to it.
+	// hints remember the last position in each list, because most lookups are at or next to that position.
 	hints *[numLists]btree.PathHint
 }
 
@@ -61,7 +62,7 @@ func lessInIndex(a, b *Entry) bool {
 // available returns the number of entries in the available lists.
 func (ix *index) available() int { return ix.counts[listReady] + ix.counts[listRetry] }
 
-// file puts an entry into a list, and takes it out of the one that it was in.
+// file puts an entry into list l, after removing the entry from any previous list.
 func (ix *index) file(e *Entry, l list, rank int64) {
 	ix.unfile(e)
 	if ix.tree == nil {
@@ -75,7 +76,7 @@ func (ix *index) file(e *Entry, l list, rank int64) {
 	ix.counts[l]++
 }
 
-// unfile takes an entry out of its list, if it is in one.
+// unfile removes an entry from its list, if any.
 func (ix *index) unfile(e *Entry) {
 	if e.list == listNone {
 		return
@@ -85,8 +86,8 @@ func (ix *index) unfile(e *Entry) {
 	e.list = listNone
 }
 
-// ascend calls yield, in order, for the entries of a list that follow k, until it returns false. yield must not change
-// the index.
+// ascend calls yield, in order, for the entries of a list that follow k, until yield returns false. yield must not change the
+// index.
 func (ix *index) ascend(l list, k key, yield func(*Entry) bool) {
 	if ix.counts[l] == 0 {
 		return

@@ -1,44 +1,64 @@
 package dispatch
 
-// A consumer that crashes does not say which of its deliveries is at fault. A wrong guess would take a healthy message to
-// max-deliveries. So with that limit, a lost link counts a failure only if it had one unsettled delivery.
+// Isolation finds a poison message that crashes consumers.
 //
-// A message that has been on two lost links is a suspect. One is not enough, because every restart of a worker loses a link.
-// Nor does the second count if the message has fewer deliveries ahead of it than at the first: it is moving up in the
-// prefetch of a consumer that makes progress. The culprit is among the running jobs each time, so it soon stops moving up.
-// Only the front of a prefetch is suspected. A culprit further back gets there when those ahead of it have passed.
+// A crashed consumer does not say which delivery was at fault, and a wrong guess would push a healthy message to max-deliveries.
+// So with that limit, a lost link counts a failure only if the link had exactly one unsettled delivery. Isolation brings that
+// case about, by sending suspected messages one at a time.
 //
-// A consumer whose next message is a suspect begins a trial, in which its window is 1:
+// A message becomes a suspect when it was unsettled on two lost links. A single loss is not enough, because every restart of a
+// worker loses a link. Two kinds of loss are ignored:
 //
-//  1. It gets nothing until it has settled what it has.
-//  2. It gets suspects one at a time. The healthy ones pass, and the culprit fails alone.
+//   - The message had more than 32 deliveries ahead of it, and so was presumably only prefetched. A poison message that far back
+//     reaches the front when the earlier messages are settled.
+//   - The message has moved up, for example from 19 deliveries ahead at the first loss to 9 at the second, so the consumer is
+//     making progress. A poison message is among the running jobs at every crash, and so soon stops moving up.
 //
-// Both steps are bounded in time, because a consumer may need further messages before it settles any, or be very slow
-// without them. The first ends when no outcome arrives for the length of the trial, and the second after that length in
-// total. A bound for each suspect was rejected: it would be paid a thousand times for one prefetch. If a trial was too short
-// to reach the culprit, the consumer crashes in company again, and the next trial is four times as long. If even the
-// longest has not helped, the oldest delivery is blamed after all, so that the crashes end.
+// When a consumer's next message is a suspect, the consumer enters isolation, in which the window is 1:
 //
-// Nothing is replicated. A new leader needs two further crashes to find the suspects again.
+//  1. The consumer gets nothing until all earlier deliveries are settled.
+//  2. The consumer gets the suspects one at a time. Healthy suspects are accepted, and the poison message fails alone.
+//
+// For example, max-deliveries is 3, a worker processes messages 1 to 10 concurrently, and message 3 crashes the worker:
+//
+//	crash  unsettled  result
+//	1      1 to 10    no failure; each message has 1 loss
+//	2      1 to 10    no failure; all 10 messages are suspects
+//	3      3          in isolation, 1 and 2 were accepted; first failure of 3
+//	4      3          second failure
+//	5      3          third failure; 3 is dropped or dead-lettered
+//
+// Both steps have a time limit, because a consumer may need further messages before settling any, or be very slow without a
+// prefetch. Isolation ends if no outcome arrives for isolationLength in step 1, or after isolationLength in total in step 2. A
+// limit per suspect was rejected, because a batch consumer would then wait once for every suspect in the prefetch.
+//
+// If isolation ends before the poison message is reached, the consumer again crashes with several deliveries, and the next
+// isolation is four times as long: 5, 20, 80 and 320 s after 2, 3, 4 and 5 losses. If each job in the example takes 7 s, the
+// first isolation ends during message 1, and the second reaches message 3 after 14 s. If even 320 s do not help, the next crash
+// counts a failure for the oldest delivery, so that the crashes end.
+//
+// Suspicion is not replicated. A new leader needs two further crashes to find the suspects again.
 
 const (
-	suspectLosses        = 2    // the lost links that make a message a suspect
-	firstIsolationMillis = 5000 // in milliseconds
-	maxLosses            = 5    // bounds a trial to 320 s
-	maxDeliveriesAhead   = 32   // behind more deliveries than this, a message was presumably only prefetched
+	suspectLosses        = 2    // the number of lost links that makes a message a suspect
+	firstIsolationMillis = 5000 // the length of the first isolation
+	maxLosses            = 5    // limits an isolation to 5 s * 4 * 4 * 4 = 320 s
+	maxDeliveriesAhead   = 32   // a message behind more deliveries than this was presumably only prefetched
 )
 
-// suspicion is what lost links say about a message.
+// suspicion is the evidence from lost links that a message crashes consumers.
 type suspicion struct {
 	lostAt       int64
-	ahead        int32 // the older unsettled deliveries of the link that was lost last
+	ahead        int32 // how many unsettled deliveries preceded the message on the last lost link
 	losses       uint8
-	lossRecorded bool // its latest delivery counts in losses already
+	lossRecorded bool // noteLoss has already been called for the latest delivery
 }
 
-// noteLoss records the loss of a link that had several deliveries.
+// noteLoss records that the message was on a lost link with several unsettled deliveries. ahead is the number of these deliveries
+// that were sent before the message.
 func (s *suspicion) noteLoss(now int64, ahead int32) {
-	// A suspect also moves up through a trial that is too short, so that does not speak for it.
+	// Moving up excuses only a message that is not yet a suspect, because a poison message also moves up during an isolation that
+	// is too short.
 	hasMovedUp := ahead < s.ahead && s.losses < suspectLosses
 	if ahead <= maxDeliveriesAhead && !hasMovedUp {
 		s.losses = min(s.losses+1, maxLosses)
@@ -48,34 +68,38 @@ func (s *suspicion) noteLoss(now int64, ahead int32) {
 	s.lossRecorded = true
 }
 
-// hasExhaustedIsolation reports whether the message was due for the longest trial, as the first of its link.
+// hasExhaustedIsolation reports whether the message has qualified for the longest isolation, and was the oldest delivery of the
+// last lost link.
 func (s *suspicion) hasExhaustedIsolation() bool { return s.losses == maxLosses && s.ahead == 0 }
 
 func (e *Entry) isSuspect() bool {
 	return e.returned != nil && e.returned.suspicion.losses >= suspectLosses
 }
 
-// clearSuspicion records that a consumer has handled e and survived.
+// clearSuspicion records that a consumer has handled e without crashing.
 func (e *Entry) clearSuspicion() {
 	if e.returned != nil {
 		e.returned.suspicion = suspicion{}
 	}
 }
 
-// isolationLength returns the milliseconds that a consumer spends on a trial before it gets this suspect in company.
+// isolationLength returns for how many milliseconds a consumer is isolated before this suspect may be sent along with other
+// messages. The message must be a suspect.
 func (s *suspicion) isolationLength() int64 {
 	return firstIsolationMillis << (2 * (s.losses - suspectLosses))
 }
 
-// recordAbandoned records that the consumer of e has abandoned its deliveries. It reports whether that counts a failure for e.
+// recordAbandoned records that the consumer of e has lost or closed its link without settling e. It reports whether the loss
+// counts as a failure of e.
 func (c *Cursor) recordAbandoned(e *Entry) bool {
 	s := &e.ensureReturned().suspicion
 	switch {
 	case s.lossRecorded:
-		// Each open transaction of the link reports the loss.
+		// Each open transaction of the link reports the same loss, which must count only once.
 		return false
 	case e.consumer.unsettled == 1:
-		// If there was a trial, it was long enough.
+		// e was the link's only unsettled delivery, so the failure counts. Raise losses no further than suspectLosses: a higher
+		// value only lengthens the next isolation, and the last isolation, if any, was long enough to single out e.
 		s.losses = max(s.losses, min(s.losses+1, suspectLosses))
 		s.lostAt = c.now
 		return true
@@ -92,23 +116,24 @@ func (c *Cursor) recordAbandoned(e *Entry) bool {
 	return countsAsFailure
 }
 
-// isolation is the latest trial of a consumer.
+// isolation is the state of a consumer's current or latest isolation.
 type isolation struct {
-	began          int64 // 0 if it has had none; moves with each outcome until hasTried
-	length         int64 // for the suspect that it has or waits for; 0 while it has its usual window
-	hasSentSuspect bool  // it has got a suspect alone
+	began          int64 // 0 if the consumer was never isolated; each outcome resets began until hasSentSuspect
+	length         int64 // isolationLength of the suspect that is in flight or next; 0 outside isolation
+	hasSentSuspect bool  // step 2 has begun: a suspect has been sent alone
 }
 
 func (t *isolation) isOn() bool { return t.length != 0 }
 
-// isolationEnd returns when x gets its usual window again, unless it settles something first.
+// isolationEnd returns when x gets the full window back, unless x settles a delivery first.
 func (c *Cursor) isolationEnd(x *Consumer) int64 {
 	end := x.isolation.began + x.isolation.length
 	timeout := c.limits.AckTimeout().Milliseconds()
 	if timeout == 0 {
 		return end
 	}
-	// The consumer may be waiting to fill a batch. Leave it half of the ack-timeout for that.
+	// The consumer may be waiting to fill a batch, so leave half of the ack-timeout for that. With an ack-timeout of 2 s,
+	// isolation ends when the oldest delivery has been unsettled for 1 s.
 	timedSince := c.now
 	if x.unsettled > 0 {
 		timedSince = x.oldestSince
@@ -116,17 +141,17 @@ func (c *Cursor) isolationEnd(x *Consumer) int64 {
 	return min(end, timedSince+max(timeout/2, 1))
 }
 
-// noteOutcome gives a consumer that is still working off its earlier deliveries more time.
+// noteOutcome restarts the time limit in step 1, because the consumer is still settling earlier deliveries.
 func (t *isolation) noteOutcome(now int64) {
 	if t.isOn() && !t.hasSentSuspect {
 		t.began = now
 	}
 }
 
-// isBlockedByIsolation reports whether x gets nothing until it has settled its deliveries.
+// isBlockedByIsolation reports whether x is isolated, and must settle all deliveries before getting the next message.
 func (x *Consumer) isBlockedByIsolation() bool { return x.isolation.isOn() && x.unsettled > 0 }
 
-// updateIsolation begins, continues or ends the trial of x, whose next message is e. The caller must call consumerSet.update.
+// updateIsolation begins, continues or ends the isolation of x, whose next message is e. The caller must call consumerSet.update.
 func (c *Cursor) updateIsolation(x *Consumer, e *Entry) {
 	t := &x.isolation
 	t.length = 0
@@ -135,7 +160,8 @@ func (c *Cursor) updateIsolation(x *Consumer, e *Entry) {
 	}
 	s := &e.returned.suspicion
 	if dueAt := max(s.lostAt, e.RetryAt); t.began == 0 || dueAt > t.began {
-		// Only the suspects that were waiting when a trial began share its time.
+		// Only the suspects that were already due when an isolation began share that isolation's time limit. e became due later,
+		// or x was never isolated, so start a new isolation.
 		*t = isolation{began: c.now}
 	}
 	t.length = s.isolationLength()
@@ -147,7 +173,7 @@ func (c *Cursor) updateIsolation(x *Consumer, e *Entry) {
 	c.nextIsolationEnd = earliest(c.nextIsolationEnd, c.isolationEnd(x))
 }
 
-// endDueIsolations ends the trials whose time is up.
+// endDueIsolations ends the isolations that have reached their time limit.
 func (c *Cursor) endDueIsolations() {
 	c.nextIsolationEnd = 0
 	for _, x := range c.consumers.all {

@@ -2,20 +2,20 @@ package dispatch
 
 import "slices"
 
-// This file has the events of a consumer's link.
+// This file handles the events of a consumer's link.
 
 // JoinOptions describes a new consumer.
 type JoinOptions struct {
 	Data        any  // see Consumer.Data
 	HasSelector bool // Backlog.Selects must be asked about each message
-	WasActive   bool // it was an active consumer under the previous leader
+	WasActive   bool // the consumer was active under the previous leader
 }
 
-// Join adds a consumer. It gets nothing until it is connected and has credit.
+// Join adds a consumer. The consumer gets no messages until it is connected and has credit.
 func (c *Cursor) Join(options JoinOptions) *Consumer {
 	x := &Consumer{Data: options.Data, hasSelector: options.HasSelector, share: shareNew}
 	x.search.tookRetry = c.searches.leftAfterRetry
-	// Once the cursor is reconciled, such a report comes from a router that was taken for dead and has been replaced.
+	// Once the cursor is reconciled, WasActive is stale: the router was presumed dead, and the consumer has been replaced.
 	if options.WasActive && !c.reconciled {
 		x.share = shareReattached
 	} else {
@@ -29,7 +29,7 @@ func (c *Cursor) Join(options JoinOptions) *Consumer {
 	return x
 }
 
-// Leave removes a consumer. Its unsettled deliveries become Waiting, and its outcomes are still committed.
+// Leave removes a consumer. The consumer's unsettled deliveries become Waiting, and pending outcomes are still committed.
 func (c *Cursor) Leave(x *Consumer) {
 	c.SetConnected(x, false)
 	x.left = true
@@ -40,7 +40,7 @@ func (c *Cursor) Leave(x *Consumer) {
 	c.searches.remove(x)
 	c.reads.remove(x)
 	c.buckets.release(x)
-	// The client may have seen these (G4). Settling entries stay with x until their outcomes are committed.
+	// The client may have seen the Sent entries (G4). Settling entries stay with x until the outcomes are committed.
 	for e := range x.Deliveries {
 		if e.State == Sent {
 			e.Redelivered = true
@@ -54,8 +54,8 @@ func (c *Cursor) Leave(x *Consumer) {
 	c.elect()
 }
 
-// SetConnected says whether messages can be sent to x. A consumer that is not connected loses its credit, but keeps its
-// deliveries, its role and its groups.
+// SetConnected sets whether messages can be sent to x. A disconnected consumer loses its credit, but keeps its deliveries, role
+// and groups.
 func (c *Cursor) SetConnected(x *Consumer, connected bool) {
 	x.connected = connected
 	x.stalled = false
@@ -63,7 +63,7 @@ func (c *Cursor) SetConnected(x *Consumer, connected bool) {
 	c.SetCredit(x, 0, false)
 }
 
-// SetCredit sets how many more messages x accepts, and whether it drains (AMQP 2.6.7).
+// SetCredit sets how many more messages x accepts, and whether x is draining (AMQP 2.6.7).
 func (c *Cursor) SetCredit(x *Consumer, credit uint64, drain bool) {
 	x.credit = credit
 	if drain && !x.draining {
@@ -71,7 +71,7 @@ func (c *Cursor) SetCredit(x *Consumer, credit uint64, drain bool) {
 	}
 	c.consumers.cancelDrained(x)
 	c.consumers.setDraining(x, drain)
-	c.endDemotionIfDue(x) // a demotion that has run out ends only with credit
+	c.endDemotionIfDue(x) // an expired demotion ends only once x has credit
 	c.consumers.update(x)
 }
 
@@ -81,8 +81,9 @@ func (c *Cursor) Unstall(x *Consumer) {
 	c.consumers.update(x)
 }
 
-// Claim gives x a bucket of which an earlier leader has sent it the message at seq. The claim with the highest seq wins.
-// Invalid claims, and those after [Cursor.Reconciled], are ignored.
+// Claim gives a bucket back to x after a leader change. seq is a message of the bucket that an earlier leader sent to x. The
+// claim with the highest seq wins: if A claims with seq 40 and B with seq 75, B becomes the owner. Invalid claims, and claims
+// after [Cursor.Reconciled], are ignored.
 func (c *Cursor) Claim(x *Consumer, bucket uint32, seq uint64) {
 	isValid := bucket >= 1 && bucket <= Buckets
 	if !isValid || c.reconciled || !x.mayOwn() {

@@ -5,13 +5,18 @@ type verdict uint8
 
 const (
 	verdictTake    verdict = iota // the consumer may take the message
-	verdictSkip                   // it may not
-	verdictPark                   // it may not, and neither may any other active consumer, so its group continues without it
+	verdictSkip                   // the consumer may not take the message
+	verdictPark                   // no active consumer wants the message, so the rest of the group may continue
 	verdictUnknown                // a selector has to see the payload, or more selectors have to be asked
 )
 
-// mayTake decides whether x may take a message that is due, and that is next in its group. loaded says whether the
-// payload is in memory. If it is and the result is verdictUnknown, each further call gets closer to a decision.
+// mayTake decides whether x may take a message that is due, and is ungrouped or next in its group. loaded says whether the
+// payload is in memory. If loaded is true and the result is verdictUnknown, each further call gets closer to a decision; see
+// poll.
+//
+// For example, messages 1 and 2 form a group, and x's selector matches only message 2. If another active consumer wants message
+// 1, the verdict on message 1 is verdictSkip, and message 2 waits. Otherwise the verdict is verdictPark, and x can take message
+// 2.
 func (c *Cursor) mayTake(x *Consumer, e *Entry, loaded bool) verdict {
 	if !c.groups.isGrouped(&e.Message) {
 		return c.wants(x, e, loaded)
@@ -25,7 +30,8 @@ func (c *Cursor) mayTake(x *Consumer, e *Entry, loaded bool) verdict {
 	if v := c.wants(x, e, loaded); v != verdictSkip {
 		return v
 	}
-	// x refuses it. It holds its group only if another consumer wants it.
+	// x does not want this message. If another active consumer does, the rest of the group must wait behind the message.
+	// Otherwise the message is parked, so that the group can continue.
 	switch c.anyWants(askActive, x, e, loaded) {
 	case verdictTake:
 		return verdictSkip
@@ -35,12 +41,13 @@ func (c *Cursor) mayTake(x *Consumer, e *Entry, loaded bool) verdict {
 	return verdictUnknown
 }
 
-// checkPrecedence returns verdictTake if every consumer that has a better right to a grouped message than x refuses it.
+// checkPrecedence returns verdictTake unless a consumer with precedence over x wants the grouped message e. The bucket's owner
+// has precedence, and so does every active consumer that is not demoted if x is demoted.
 func (c *Cursor) checkPrecedence(x *Consumer, e *Entry, loaded bool) verdict {
 	other := verdictSkip
 	switch owner := c.ownerOf(e); {
 	case x.isDemoted():
-		// x may be hung, so it gets only what all consumers in good standing refuse.
+		// x may be hung, and so gets only messages that no undemoted consumer wants.
 		other = c.anyWants(askOwners, x, e, loaded)
 	case owner != nil && owner != x:
 		other = c.wants(owner, e, loaded)
@@ -55,8 +62,8 @@ func (c *Cursor) checkPrecedence(x *Consumer, e *Entry, loaded bool) verdict {
 	return verdictUnknown
 }
 
-// wants returns verdictTake if x selects the message and has not refused it. A message that is too large for x is one that
-// x has refused.
+// wants returns verdictTake if x selects the message and has not refused it. A message that was too large for x counts as
+// refused.
 func (c *Cursor) wants(x *Consumer, e *Entry, loaded bool) verdict {
 	switch {
 	case e.isRefusedBy(x):

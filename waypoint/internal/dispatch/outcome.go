@@ -5,30 +5,30 @@ type Result uint8
 
 // The results of an Outcome.
 const (
-	Accepted  Result = iota // it leaves the backlog
-	Rejected                // it is dropped or dead-lettered
-	Exhausted               // likewise, because it has reached max-deliveries; only the cursor sets this
-	Returned                // it is delivered again: released or modified
+	Accepted  Result = iota // the message leaves the backlog
+	Rejected                // the message is dropped or dead-lettered
+	Exhausted               // like Rejected, but for reaching max-deliveries; only the cursor sets this result
+	Returned                // released or modified: the message is delivered again
 )
 
 // Outcome is a consumer's answer to a delivery (AMQP 3.4). The flags apply to Returned.
 type Outcome struct {
 	Result    Result
 	Failed    bool   // the attempt was unsuccessful, so the delivery-count rises
-	Counted   bool   // and it counts toward max-deliveries
+	Counted   bool   // with Failed: the failure counts toward max-deliveries
 	Refused   bool   // the message is undeliverable to this consumer
 	Annotated bool   // the message's annotations change
 	Abandoned bool   // with Counted: the link has ended, and the router only presumes that this message is at fault
-	Delay     uint32 // the milliseconds that the consumer has chosen instead of the redelivery delay; 0 if it has not
+	Delay     uint32 // a delay in milliseconds that the consumer has chosen instead of the redelivery delay, or 0
 }
 
-// needsCommit reports whether the outcome changes replicated state. A release does not: a leader that has not heard of it
-// redelivers the message too.
+// needsCommit reports whether the outcome changes replicated state. A plain release does not, because a new leader redelivers the
+// message even without knowing of the release.
 func (o Outcome) needsCommit() bool {
 	return o.Result != Returned || o.Failed || o.Annotated || o.Delay != 0
 }
 
-// Delivery returns the entry of a delivery that x has, or nil if x does not have that attempt of the message.
+// Delivery returns the entry of a delivery that x holds, or nil if x does not hold that attempt of the message.
 func (c *Cursor) Delivery(x *Consumer, seq uint64, attempts uint32) *Entry {
 	if e := c.table.find(seq); e != nil && e.consumer == x && e.Attempts == attempts {
 		return e
@@ -36,8 +36,8 @@ func (c *Cursor) Delivery(x *Consumer, seq uint64, attempts uint32) *Entry {
 	return nil
 }
 
-// Settle handles the outcome of a Sent entry. If it returns true, the entry is Settling, and the caller must commit the
-// outcome with [Cursor.Propose] and [Cursor.Committed]. Otherwise the outcome has taken effect.
+// Settle handles the outcome of a Sent entry. If mustCommit is true, the entry is Settling, and the caller must commit the
+// outcome with [Cursor.Propose] and [Cursor.Committed]. Otherwise the outcome has already taken effect.
 func (c *Cursor) Settle(e *Entry, o Outcome) (mustCommit bool) {
 	if c.canApplyLateAccept(e) {
 		o = Outcome{Result: Accepted} // an earlier attempt has succeeded meanwhile
@@ -52,8 +52,8 @@ func (c *Cursor) Settle(e *Entry, o Outcome) (mustCommit bool) {
 		e.Redelivered = true
 		x.justFailed = x.justFailed || o.Counted
 		if o.Counted && e.RetryAt != 0 {
-			// A rollback returns all that was prefetched, so the application may have seen only this retry. If the next
-			// prefetch began with another, it would never get to the other messages.
+			// A rollback returns the whole prefetch, so the application may have seen only this retry. If the next prefetch also
+			// began with a retry, the application would never reach the other messages.
 			x.search.tookRetry = true
 		}
 		if o.Refused {
@@ -64,7 +64,7 @@ func (c *Cursor) Settle(e *Entry, o Outcome) (mustCommit bool) {
 			e.RetryAt = c.now + int64(o.Delay)
 			e.clearSuspicion()
 		case o.Refused:
-			// Another consumer may take it without a new redelivery delay.
+			// Another consumer may take the message without a new redelivery delay.
 		default:
 			isAwaited = c.backOff(x, e, o)
 		}
@@ -81,7 +81,7 @@ func (c *Cursor) Settle(e *Entry, o Outcome) (mustCommit bool) {
 	if g := e.group; g != nil {
 		g.releaseBlocker(e)
 		if o.Result == Returned {
-			// The message comes again after the commit, so the later ones of its group must wait (G3).
+			// The message is redelivered after the commit, so the later messages of the group must wait (G3).
 			g.undecided++
 		}
 		c.refresh(g)
@@ -89,27 +89,31 @@ func (c *Cursor) Settle(e *Entry, o Outcome) (mustCommit bool) {
 	return true
 }
 
-// A lone consumer of a queue skips redelivery delays under immediateRetryMaxDelay milliseconds for the first immediateRetryMaxStrikes strikes
-// of a message, and gets that message next. Applications expect a rollback to keep the order. After that the others pass.
+// Immediate retry: applications expect a rollback to keep the order, so the sole consumer of a queue skips the redelivery delay,
+// and gets the failed message next. This applies to delays under immediateRetryMaxDelay milliseconds, and to a message's first
+// immediateRetryMaxStrikes strikes. For example, with a redelivery-delay of 40 ms, the delays of 40, 80 and 160 ms are skipped.
+// The fourth delay, 320 ms, is observed, and other messages overtake the failed message.
 //
-// That multiplies the work for messages that never succeed. So it stops while more than immediateRetryMaxMessages messages of the
-// backlog have failed repeatedly. First failures do not count, so that a batch of any size survives one rollback in order.
+// Immediate retries multiply the work for messages that never succeed, and so are suspended while more than
+// immediateRetryMaxMessages messages of the backlog have failed repeatedly. First failures do not count, so that a batch of any
+// size stays in order after a single rollback.
 const (
 	immediateRetryMaxDelay    = 200
 	immediateRetryMaxStrikes  = 5
 	immediateRetryMaxMessages = 10
 )
 
-// backOff sets when a message that x has returned comes again. It reports whether no other message may be sent before it.
+// backOff sets the redelivery time of a message that x has returned. It reports whether the retry is immediate, in which case no
+// other message may be sent first.
 func (c *Cursor) backOff(x *Consumer, e *Entry, o Outcome) (isAwaited bool) {
 	var strikes uint32
 	switch {
 	case o.Counted:
 		strikes = e.Failures + 1 // Committed has yet to count this failure
 	case !o.needsCommit() && x.justFailed:
-		// After a rollback, Qpid JMS releases all that it has prefetched. That is not the fault of these messages.
+		// After a rollback, Qpid JMS releases every prefetched message. These messages are not at fault, and get no strike.
 	default:
-		// A release, or a modified outcome that does not count. The first freeReturns of these are not strikes.
+		// A release, or a modified outcome that counts no failure. The first freeReturns such outcomes are not strikes.
 		e.countReturn(x)
 		strikes = e.excessReturns()
 	}
@@ -126,12 +130,12 @@ func (c *Cursor) backOff(x *Consumer, e *Entry, o Outcome) (isAwaited bool) {
 	retriesImmediately := isSoleConsumer && delay < immediateRetryMaxDelay && maySucceedSoon
 	switch {
 	case strikes == 0:
-		// It comes again at once, and stays a retry if it was one.
+		// The message is redelivered at once. RetryAt is unchanged, so a retry stays a retry.
 	case retriesImmediately:
 		e.RetryAt = 0
-		x.search.tookRetry = true // so that no retry goes before it
+		x.search.tookRetry = true // so that no entry of listRetry goes before e
 	default:
-		e.RetryAt = max(c.now+delay, 1) // 0 would mean that it is no retry
+		e.RetryAt = max(c.now+delay, 1) // 0 would mean that e is not a retry
 		if delay <= drainGrace {
 			x.expectedAt = e.RetryAt
 		}
@@ -139,17 +143,18 @@ func (c *Cursor) backOff(x *Consumer, e *Entry, o Outcome) (isAwaited bool) {
 	return retriesImmediately
 }
 
-// Oversized returns a Sent entry that is too large for its consumer. No client has seen the delivery.
+// Oversized makes a Sent entry Waiting again, because the message is too large for the consumer. No client has seen the delivery,
+// and this consumer does not get the message again.
 func (c *Cursor) Oversized(e *Entry, size Oversize) {
 	e.refuse(e.consumer)
 	e.returned.oversize = size
 	c.putBack(e)
 }
 
-// Lost returns a Sent entry whose delivery has never reached an application. It comes again without a delay.
+// Lost makes a Sent entry Waiting again, because the delivery never reached an application. There is no redelivery delay.
 func (c *Cursor) Lost(e *Entry) { c.putBack(e) }
 
-// isExhausted reports whether a message would have reached max-deliveries with extra more failures.
+// isExhausted reports whether e.Failures plus extra reaches max-deliveries.
 func (c *Cursor) isExhausted(e *Entry, extra uint32) bool {
 	limit := c.limits.MaxFailures()
 	return limit > 0 && e.Failures+extra >= limit
@@ -158,8 +163,8 @@ func (c *Cursor) isExhausted(e *Entry, extra uint32) bool {
 // Queued returns how many outcomes wait for [Cursor.Propose].
 func (c *Cursor) Queued() int { return len(c.outcomes.queued) }
 
-// Propose calls add for the entries whose outcomes have to be committed, in order of seq, until add returns false. The
-// entry that add refuses, and the later ones, wait for the next call. add must not change the cursor.
+// Propose calls add for the entries whose outcomes have to be committed, in order of seq, until add returns false. The entry that
+// add refuses, and the later entries, wait for the next call. add must not change the cursor.
 func (c *Cursor) Propose(add func(*Entry) bool) {
 	c.outcomes.propose(func(e *Entry) bool {
 		c.checkMaxDeliveries(e)
@@ -167,15 +172,15 @@ func (c *Cursor) Propose(add func(*Entry) bool) {
 	})
 }
 
-// checkMaxDeliveries turns a failure into Exhausted if it is the last that the present limit allows.
+// checkMaxDeliveries turns a counted failure into Exhausted if the failure reaches the current max-deliveries.
 func (c *Cursor) checkMaxDeliveries(e *Entry) {
 	isLast := e.Outcome.Result == Returned && e.Outcome.Counted && c.isExhausted(e, 1)
-	// A transaction may still settle a locked message, so it must not be dropped or moved.
+	// A locked message must not be dropped or moved, because a transaction may still settle the message.
 	if !isLast || e.acceptedLate || c.backlog.IsLocked(e.Seq) {
 		return
 	}
 	e.Outcome.Result = Exhausted
-	// The message will not come again, so undo what Settle has counted for its return.
+	// The message will not be redelivered, so undo the counts that Settle made for a Returned outcome.
 	e.consumer.returning--
 	if g := e.group; g != nil {
 		g.undecided--
@@ -183,14 +188,14 @@ func (c *Cursor) checkMaxDeliveries(e *Entry) {
 	}
 }
 
-// Committed records that the proposed outcomes are applied. It calls done for each entry, which is still Settling.
-// It may queue further outcomes.
+// Committed records that the proposed outcomes are applied, and calls done for each entry while the entry is still Settling.
+// Committed may queue further outcomes.
 func (c *Cursor) Committed(done func(*Entry)) {
 	c.outcomes.commit(func(e *Entry) {
 		done(e)
 		if e.Outcome.Result != Returned {
 			c.discard(e)
-			c.pool.put(e) // discard leaves a Settling entry to the outcome queue
+			c.pool.put(e) // discard does not return a Settling entry to the pool
 			return
 		}
 		if e.Outcome.Failed {

@@ -5,19 +5,21 @@ import (
 	"slices"
 )
 
-// outcomeQueue holds the Settling entries on their way through a commit: add, propose, commit.
+// outcomeQueue holds the Settling entries until their outcomes are committed. Each entry passes through add, propose and commit.
+// For example, outcomes arrive for messages 7, 5 and 6, and the next command has room for two. propose moves 5 and 6 to proposed,
+// and 7 stays queued for a later command.
 //
-//   - Each Settling entry is in queued or in proposed, once.
-//   - An entry that leaves the backlog stays where it is, in the state removed, so that a drop needs no search. Such an
-//     entry must never return to the Pool, or the queue would take its next message for this one.
-//   - An entry that stops Settling in any other way before its commit must be withdrawn.
+//   - Each Settling entry appears exactly once, in either queued or proposed.
+//   - If a message leaves the backlog, the entry stays in the queue in the state removed, so that a drop needs no search. Such an
+//     entry must never return to the Pool, or the queue would mistake the reused entry for the dropped message.
+//   - An entry that stops Settling in any other way before the commit must be withdrawn.
 type outcomeQueue struct {
 	queued   []*Entry // not yet proposed
 	proposed []*Entry
-	awaited  int // the entries with isAwaited, which a lone consumer has to get next
+	awaited  int // the number of entries with isAwaited, which are due for an immediate retry
 }
 
-// add queues an entry that has become Settling. If isAwaited, no other message may be sent before it.
+// add queues an entry that has become Settling. If isAwaited is true, no other message may be sent before e.
 func (q *outcomeQueue) add(e *Entry, isAwaited bool) {
 	q.queued = append(q.queued, e)
 	if isAwaited {
@@ -26,7 +28,7 @@ func (q *outcomeQueue) add(e *Entry, isAwaited bool) {
 	}
 }
 
-// stopAwaiting must be called when e changes its state.
+// stopAwaiting must be called when e.State changes.
 func (q *outcomeQueue) stopAwaiting(e *Entry) {
 	if e.isAwaited {
 		e.isAwaited = false
@@ -34,19 +36,19 @@ func (q *outcomeQueue) stopAwaiting(e *Entry) {
 	}
 }
 
-// withdraw takes e out of the queue, whether its outcome is proposed or not.
+// withdraw takes e out of the queue, even if the outcome is already proposed.
 func (q *outcomeQueue) withdraw(e *Entry) {
 	isEntry := func(other *Entry) bool { return other == e }
 	q.queued = slices.DeleteFunc(q.queued, isEntry)
 	q.proposed = slices.DeleteFunc(q.proposed, isEntry)
 }
 
-// propose offers the queued entries to accept, in order of seq. The one that it refuses and the later ones stay queued.
+// propose passes the queued entries to accept, in order of seq. The first refused entry and all later entries stay queued.
 func (q *outcomeQueue) propose(accept func(*Entry) bool) {
 	slices.SortFunc(q.queued, func(a, b *Entry) int { return cmp.Compare(a.Seq, b.Seq) })
 	done := 0
 	for _, e := range q.queued {
-		// An entry in any other state was removed after it was queued.
+		// An entry in any other state was removed after being queued.
 		if e.State == Settling {
 			if !accept(e) {
 				break
@@ -58,10 +60,10 @@ func (q *outcomeQueue) propose(accept func(*Entry) bool) {
 	q.queued = slices.Delete(q.queued, 0, done)
 }
 
-// commit passes the proposed entries to apply, which must end their Settling, and forgets them.
+// commit passes each proposed entry to apply, which must take the entry out of the state Settling, and then empties proposed.
 func (q *outcomeQueue) commit(apply func(*Entry)) {
 	for _, e := range q.proposed {
-		// An entry in any other state was removed after it was proposed.
+		// An entry in any other state was removed after being proposed.
 		if e.State == Settling {
 			apply(e)
 		}

@@ -1,31 +1,33 @@
 package dispatch
 
-// A poll finds out whether any consumer wants the first message of a group. There may be thousands of slow selectors, so
-// each call asks at most one, and the group remembers how far the poll has come (G15).
+// A poll finds out whether any consumer wants the first message of a group. There may be thousands of slow selectors, so each
+// call of anyWants evaluates at most one selector, and the group remembers the progress (G15). For example, if only the 600th of
+// 1,000 selectors matches, the poll takes about 600 Steps, between which the leader can serve other cursors.
 //
-// What a poll has learned stays true: a selector does not change its mind, and a refusal is never taken back. Only a
-// consumer that it has passed over for its role can make it stale.
+// A poll's findings stay true, because a selector always gives the same answer, and a refusal is never withdrawn. A poll becomes
+// stale only when a consumer that was skipped as a standby or as demoted changes role.
 type poll struct {
-	seq        uint64 // of the message
-	promotions uint64 // consumerSet.promotions when it began
+	seq        uint64 // the message that the poll is about
+	promotions uint64 // consumerSet.promotions when the poll began
 	next       uint64 // no consumer with a lower id wants the message
-	selects    bool   // the selector of the consumer with the id next matches
+	selects    bool   // the consumer whose id is next has a matching selector
 }
 
 // audience says which consumers a poll asks.
 type audience uint8
 
 const (
-	askActive audience = iota // those that do not stand by
-	askOwners                 // those that are not demoted either
+	askActive audience = iota // all consumers except standbys
+	askOwners                 // the active consumers that are not demoted
 	audiences
 )
 
-// pollOf returns the poll for e, which begins again if it is stale.
+// pollOf returns the poll for e, and restarts the poll if it is stale.
 func (c *Cursor) pollOf(e *Entry, target audience) *poll {
 	g := c.groups.find(&e.Message)
 	if g == nil {
-		// The scan has just found the message. If one call does not decide, the message is filed and gets a group.
+		// The scan has just found the message, so there is no group yet to store the poll in. If one call of anyWants does not
+		// decide, the message is filed, which creates the group.
 		return new(poll)
 	}
 	if g.polls == nil {
@@ -38,7 +40,8 @@ func (c *Cursor) pollOf(e *Entry, target audience) *poll {
 	return p
 }
 
-// anyWants is wants for all consumers of an audience: one of them is enough. The caller knows that asker is not that one.
+// anyWants returns verdictTake if any consumer in the audience wants e, and verdictSkip if none does. After verdictUnknown, call
+// anyWants again with the payload loaded. asker is skipped, because the caller has already ruled asker out.
 func (c *Cursor) anyWants(target audience, asker *Consumer, e *Entry, loaded bool) verdict {
 	p := c.pollOf(e, target)
 	mayAskSelector := loaded
@@ -55,7 +58,7 @@ func (c *Cursor) anyWants(target audience, asker *Consumer, e *Entry, loaded boo
 		}
 		if x.hasSelector && !p.selects {
 			if !mayAskSelector {
-				// The payload is not in memory, or this call has asked its one selector.
+				// The payload is not in memory, or this call has already evaluated a selector.
 				return verdictUnknown
 			}
 			mayAskSelector = false
@@ -66,7 +69,7 @@ func (c *Cursor) anyWants(target audience, asker *Consumer, e *Entry, loaded boo
 		}
 		return verdictTake
 	}
-	// No consumer wants the message. A later call asks only those that have joined since.
+	// No consumer wants the message. A later call asks only the consumers that have joined since.
 	p.next = c.consumers.lastID + 1
 	p.selects = false
 	return verdictSkip

@@ -2,18 +2,18 @@ package dispatch
 
 import "github.com/posthouse/posthouse/waypoint/internal/shard"
 
-// This file has the methods with which the caller looks at a cursor. They change nothing.
+// This file has the read-only methods of Cursor.
 
-// Find returns the entry of a message, or nil if it has none.
+// Find returns the entry of a message, or nil if there is no entry.
 func (c *Cursor) Find(seq uint64) *Entry { return c.table.find(seq) }
 
 // Scanned returns the position up to which every unsettled message has an entry.
 func (c *Cursor) Scanned() shard.Position { return c.table.next }
 
-// Unsettled returns how many messages are out.
+// Unsettled returns how many messages up to [Cursor.Scanned] are out.
 func (c *Cursor) Unsettled() int { return len(c.table.out) }
 
-// WaitingAfter calls yield, in order, for the Waiting entries between seq and [Cursor.Scanned], until it returns false.
+// WaitingAfter calls yield, in order, for the Waiting entries between seq and [Cursor.Scanned], until yield returns false.
 func (c *Cursor) WaitingAfter(seq uint64, yield func(*Entry) bool) {
 	c.table.waiting.Ascend(seq+1, func(_ uint64, e *Entry) bool { return yield(e) })
 }
@@ -58,7 +58,7 @@ func (c *Cursor) Waiting() int {
 	return c.index.tree.Len()
 }
 
-// OldestUnacked returns the Sent or Settling entry that went out first, by Entry.SentAt, or nil.
+// OldestUnacked returns the Sent or Settling entry with the lowest Entry.SentAt, or nil.
 func (c *Cursor) OldestUnacked() (oldest *Entry) {
 	for _, x := range c.consumers.all {
 		if e := x.deliveries.first; e != nil && (oldest == nil || e.SentAt < oldest.SentAt) {
@@ -68,8 +68,8 @@ func (c *Cursor) OldestUnacked() (oldest *Entry) {
 	return oldest
 }
 
-// SlowestDelivery returns the Sent entry that has been its consumer's oldest for the longest time, and since when. It
-// returns nil if there is none. Unlike Entry.SentAt, that leaves out the time in the prefetch of a healthy consumer.
+// SlowestDelivery returns the Sent entry that has been a consumer's oldest delivery for the longest time, or nil. since is when
+// the entry became the oldest. Unlike Entry.SentAt, since leaves out the time spent in the prefetch of a healthy consumer.
 func (c *Cursor) SlowestDelivery() (slowest *Entry, since int64) {
 	for _, x := range c.consumers.all {
 		e := x.deliveries.first
@@ -81,11 +81,11 @@ func (c *Cursor) SlowestDelivery() (slowest *Entry, since int64) {
 	return slowest, since
 }
 
-// Capacity returns how many messages the scan may need for the consumers that can take one now, up to limit.
+// Capacity returns how many messages the scan may need for the consumers that can take a message now, up to limit.
 func (c *Cursor) Capacity(limit int) (n int) {
 	for _, x := range c.consumers.ready {
 		if x.hasSelector {
-			return limit // the messages that it passes over use none of its credit
+			return limit // messages that the selector skips use no credit
 		}
 		n += int(min(x.credit, uint64(c.consumers.window-x.unsettled)))
 		if n >= limit {
@@ -106,7 +106,7 @@ func (c *Cursor) UsableCredit(window int) (n uint64) {
 	return n
 }
 
-// HasDelayed reports whether any message waits for its delivery time, or because its expiry is in doubt.
+// HasDelayed reports whether any message is waiting because of a delivery delay or an expiry that is in doubt.
 func (c *Cursor) HasDelayed() bool { return c.index.counts[listDelayed] > 0 }
 
 // HasGroups reports whether any message group has or has had an owner.

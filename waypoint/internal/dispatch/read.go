@@ -2,20 +2,21 @@ package dispatch
 
 import "slices"
 
-// An entry has no payload, so a waiting message has to be read again unless the caller still has it in memory. One such
-// read runs at a time, and consumers take turns. It includes what the consumer will probably want next.
+// An entry has no payload, so a waiting message has to be read again unless the caller has cached the payload. A cursor runs one
+// such read at a time, and consumers take turns. Each read includes the messages that the consumer will probably want next, up to
+// these limits: for example, 256 messages of 1 KiB, or 1,024 messages of 100 bytes.
 const (
 	maxReadMessages = 1024
-	maxReadBytes    = 256 << 10 // the first message may exceed it
+	maxReadBytes    = 256 << 10 // the first message may exceed this limit
 )
 
-// readQueue holds the consumers that wait for a payload. Only it writes Consumer.wanted.
+// readQueue holds the consumers that wait for a payload. Only readQueue writes Consumer.awaitedPayloadSeq.
 //
-// A consumer that has not left is in the queue exactly while its wanted is not 0. It gets no message meanwhile, so it
-// cannot ask twice.
+// A consumer that has not left is in the queue if and only if awaitedPayloadSeq is not 0. The consumer gets no message meanwhile,
+// and so cannot be queued twice.
 type readQueue struct {
 	waiting []*Consumer // in the order of asking
-	current *Consumer   // the one whose turn it is, or nil; between Steps, a read is running for it
+	current *Consumer   // the consumer being served, or nil; between Steps, this consumer's read is running
 }
 
 // add makes x wait for the payload of the message at seq.
@@ -25,7 +26,7 @@ func (q *readQueue) add(x *Consumer, seq uint64, consumers *consumerSet) {
 	consumers.update(x)
 }
 
-// beginTurn returns the consumer that has waited longest. It returns nil if none waits, or the last turn has not ended.
+// beginTurn returns the consumer that has waited longest, or nil if the queue is empty or the last turn has not ended.
 func (q *readQueue) beginTurn() *Consumer {
 	if q.current != nil || len(q.waiting) == 0 {
 		return nil
@@ -35,7 +36,7 @@ func (q *readQueue) beginTurn() *Consumer {
 	return q.current
 }
 
-// endTurn lets the current consumer, if there is one, take messages again.
+// endTurn lets the current consumer, if any, take messages again.
 func (q *readQueue) endTurn(consumers *consumerSet) {
 	if x := q.current; x != nil {
 		q.current = nil
@@ -44,7 +45,7 @@ func (q *readQueue) endTurn(consumers *consumerSet) {
 	}
 }
 
-// remove forgets a consumer that has left. If its read is running, it keeps its turn, so that no second read starts.
+// remove forgets a consumer that has left. If a read is running for x, x stays current, so that no second read starts.
 func (q *readQueue) remove(x *Consumer) { q.waiting = without(q.waiting, x) }
 
 // nextRead returns the ReadWaiting action for the consumer that has waited longest, if no read is running.
@@ -54,14 +55,14 @@ func (c *Cursor) nextRead() (Action, bool) {
 		if e != nil && e.list.isAvailable() && !c.backlog.IsLoaded(e.Seq) {
 			return Action{Kind: ReadWaiting, Seq: e.Seq, Seqs: c.planRead(x, e)}, true
 		}
-		// An earlier read has brought the message, or it has gone elsewhere.
+		// An earlier read has loaded the payload, or the message is no longer available.
 		c.reads.endTurn(&c.consumers)
 	}
 	return Action{}, false
 }
 
-// ReadDone records that the read for a ReadWaiting action has ended. If the read has failed or was not started, the cursor
-// asks for it again.
+// ReadDone records that the read for a ReadWaiting action has ended. If the read failed or was not started, the cursor requests
+// the read again.
 func (c *Cursor) ReadDone() { c.reads.endTurn(&c.consumers) }
 
 // readPlan collects the messages of one read.
@@ -71,7 +72,7 @@ type readPlan struct {
 	bytes   uint64
 }
 
-// add adds a message unless it is in memory. It returns false if the read is full.
+// add adds a message to the plan unless the payload is in memory. It returns false if the plan is full.
 func (p *readPlan) add(e *Entry) bool {
 	if p.backlog.IsLoaded(e.Seq) {
 		return true
@@ -85,12 +86,12 @@ func (p *readPlan) add(e *Entry) bool {
 	return true
 }
 
-// planRead returns the sorted seqs of first and of the messages that x may take after it.
+// planRead returns the sorted seqs of first and of the messages that x may take next.
 func (c *Cursor) planRead(x *Consumer, first *Entry) []uint64 {
 	plan := readPlan{backlog: c.backlog}
 	plan.add(first)
 	heads := []*Entry{first}
-	// The visits are bounded too, because most entries may be for other consumers.
+	// Also bound the number of entries visited, because most entries may be for other consumers.
 	visits := 4 * maxReadMessages
 	c.index.ascend(first.list, first.key(), func(e *Entry) bool {
 		visits--
@@ -100,7 +101,8 @@ func (c *Cursor) planRead(x *Consumer, first *Entry) []uint64 {
 		heads = append(heads, e)
 		return plan.add(e) && visits > 0
 	})
-	// Each message of a group becomes available only when the one before it is sent, and would need a read of its own.
+	// Include the later messages of each group. They become available one at a time, and each would otherwise need a separate
+	// read. With 8 heads, each group adds at most 1,024 / 8 = 128 messages.
 	perGroup := maxReadMessages / len(heads)
 	for _, head := range heads {
 		if head.group == nil {

@@ -1,13 +1,17 @@
 package dispatch
 
-// With max-active-consumers, the consumers beyond that number stand by and get nothing. An active consumer stays active
-// until it leaves or is demoted, and the oldest standby then takes its place.
+// With max-active-consumers, the consumers beyond that number are standbys, and get no messages. An active consumer stays active
+// until it leaves or is demoted. The oldest standby is then promoted.
 //
-// A consumer is demoted when it exceeds the ack-timeout, because it may be hung although its connection is alive. It then
-// comes last in elections, and gets only the groups that the others refuse. A demotion has to end by time, because a
-// consumer that gets no messages cannot show that it has recovered.
+// A consumer that exceeds the ack-timeout is demoted, because the consumer may be hung although the connection is alive. A
+// demoted consumer comes last in elections, and gets only the grouped messages that the other consumers refuse. A demotion has to
+// end after a fixed time, because a consumer that gets no messages cannot show that it has recovered.
 //
-// Roles are not replicated. Routers report them to a new leader, which promotes no consumer until all have reported.
+// For example, max-active-consumers is 1, the ack-timeout is 30 s, and A, B and C have joined in that order. A exceeds the
+// ack-timeout, so A is demoted for 300 s, and B becomes active. If B leaves within the 300 s, C is promoted. If B leaves later
+// and A has credit, A is promoted.
+//
+// Roles are not replicated. Routers report the roles to a new leader, which promotes no consumer until all routers have reported.
 
 // demotionTimeouts is the length of a demotion, in ack-timeouts.
 const demotionTimeouts = 10
@@ -29,7 +33,8 @@ func (c *Cursor) Demote(x *Consumer) {
 	c.elect()
 }
 
-// endDemotionIfDue ends the demotion of x if its time is up. A consumer without credit may still be hung, so it stays demoted.
+// endDemotionIfDue ends the demotion of x if demotedUntil has passed. A consumer without credit may still be hung, and so stays
+// demoted.
 func (c *Cursor) endDemotionIfDue(x *Consumer) {
 	if x.isDemoted() && x.demotedUntil <= c.now && x.credit > 0 {
 		x.demotedUntil = 0
@@ -51,7 +56,7 @@ func (c *Cursor) endDueDemotions() {
 	}
 }
 
-// elect promotes consumers and makes others stand by until max-active-consumers is met.
+// elect moves consumers between active and standby until max-active-consumers is met.
 func (c *Cursor) elect() {
 	limit := c.limits.MaxActiveConsumers
 	if limit == 0 {
@@ -65,11 +70,11 @@ func (c *Cursor) elect() {
 	if !c.reconciled {
 		return
 	}
-	// Fill the free places, and then replace demoted consumers by better standbys.
+	// Fill the free slots, and then replace each demoted consumer with a standby whose demotion, if any, ends earlier.
 	for next := s.firstStandby(); next != nil; next = s.firstStandby() {
 		if uint64(len(s.active)) == limit {
 			last := s.lastActive()
-			// demotedUntil is 0 without a demotion, so a consumer in good standing never loses its place here.
+			// demotedUntil is 0 without a demotion, so only a demoted consumer can be replaced here.
 			if last.demotedUntil <= next.demotedUntil {
 				return
 			}
@@ -79,7 +84,7 @@ func (c *Cursor) elect() {
 	}
 }
 
-// lastActive returns the active consumer that is the first to lose its place: the last one demoted, or else the newest.
+// lastActive returns the active consumer to turn into a standby first: the most recently demoted, or else the newest.
 func (s *consumerSet) lastActive() *Consumer {
 	last := s.active[0]
 	for _, x := range s.active {
@@ -90,8 +95,8 @@ func (s *consumerSet) lastActive() *Consumer {
 	return last
 }
 
-// firstStandby returns the standby that is the first to be promoted, or nil. That is the oldest one that is not demoted, or
-// else the one whose demotion ends first.
+// firstStandby returns the standby to promote first, or nil: the oldest standby that is not demoted, or else the standby whose
+// demotion ends first.
 func (s *consumerSet) firstStandby() (first *Consumer) {
 	if len(s.active) == len(s.all) {
 		return nil
@@ -122,7 +127,7 @@ func (c *Cursor) setStandby(x *Consumer, standby bool) {
 	x.share = shareNew
 	c.buckets.release(x)
 	c.activeChanged(!standby)
-	// A consumer that is not connected learns its role when its link attaches.
+	// A disconnected consumer learns the role when the link reattaches.
 	if x.connected {
 		c.consumers.notices = append(c.consumers.notices, Action{Kind: RoleChanged, Consumer: x})
 	}
@@ -131,17 +136,17 @@ func (c *Cursor) setStandby(x *Consumer, standby bool) {
 
 // activeChanged must be called when a consumer becomes or stops being active, or gains or loses the right to own buckets.
 func (c *Cursor) activeChanged(hasNewConsumer bool) {
-	// Who may take a grouped message depends on the other consumers, so what each has ruled out no longer holds.
+	// Eligibility for a grouped message depends on the other consumers, so the results of earlier searches are stale.
 	if c.groups.ordered || len(c.groups.byHash) > 0 {
 		c.searches.restart(&c.consumers)
 	}
 	if hasNewConsumer && c.index.counts[listParked] > 0 {
-		// The new consumer may want what all others have refused. refile offers those entries again.
+		// The new consumer may want the parked messages, so refile offers these messages again.
 		c.unparking = true
 	}
 }
 
-// earliest returns the earlier of two times, of which 0 stands for never.
+// earliest returns the earlier of two times, where 0 stands for never.
 func earliest(a, b int64) int64 {
 	if a == 0 || b == 0 {
 		return max(a, b)

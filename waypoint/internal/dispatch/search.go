@@ -2,12 +2,17 @@ package dispatch
 
 import "slices"
 
-// search is how far a consumer has looked through the available lists.
+// search records how far a consumer has looked through the available lists, so that the consumer does not check the same
+// ineligible messages on every Step.
+//
+// For example, listReady holds messages 1 to 1,000, and the consumer's selector matches none. After 1,000 checks, ready.after is
+// at message 1,000, and the consumer is caught up. If another consumer then takes and releases message 400, announce adds that
+// key to ready.recheck, which costs a single further check.
 type search struct {
 	ready, retry position
 
-	caughtUp  bool // it has nothing left to take from the lists
-	tookRetry bool // its last message was a retry, so it prefers another kind next
+	caughtUp  bool // the lists have nothing left for this consumer
+	tookRetry bool // the last message was a retry, so the consumer prefers another kind next
 
 	isStarted   bool // in searchSet.started
 	isPostponed bool // in searchSet.postponed
@@ -22,9 +27,9 @@ func (s *search) in(l list) *position {
 
 // position is a consumer's place in one list.
 type position struct {
-	// after is the last entry that it has ruled out. It has ruled out all earlier ones too, except those in recheck.
+	// after is the last entry that the consumer has ruled out. All earlier entries are ruled out too, except for recheck.
 	after key
-	// recheck holds, in order, the keys up to after that it has to look at again. Their entries may be gone.
+	// recheck holds the sorted keys up to after that the consumer has to check again. The entries may no longer exist.
 	recheck []key
 }
 
@@ -51,7 +56,8 @@ func (p *position) ruleOut(e *Entry) {
 	p.after = e.key()
 }
 
-// ruleOutThrough rules out e and every entry before it. The consumer must not need another look at any entry.
+// ruleOutThrough rules out e and every entry before e. It also clears recheck, so call it only if the consumer has no entry left
+// to check again.
 func (p *position) ruleOutThrough(e *Entry) {
 	p.recheck = nil
 	if e.key().compare(p.after) > 0 {
@@ -62,14 +68,14 @@ func (p *position) ruleOutThrough(e *Entry) {
 // reconsider makes sure that the entry at k is not ruled out.
 func (p *position) reconsider(k key) {
 	if k.compare(p.after) > 0 {
-		return // the search has yet to reach it
+		return // the search has yet to reach k
 	}
 	i, found := slices.BinarySearchFunc(p.recheck, k, key.compare)
 	if !found {
 		p.recheck = slices.Insert(p.recheck, i, k)
 	}
 	if len(p.recheck) > maxRecheck {
-		// Looking at the entries in between again costs time, but no memory.
+		// Move the search back instead. Checking the entries in between again costs time, but no memory.
 		*p = position{after: p.recheck[0].before()}
 	}
 }
@@ -82,19 +88,19 @@ func (p *position) start() key {
 	return p.after
 }
 
-// searchSet holds the consumers whose search is not at its beginning. Only they have to be told when an entry becomes
-// available, and there are none unless an available entry has been ruled out.
+// searchSet holds the consumers whose search has moved from the start of the lists. Only these consumers need to be notified when
+// an entry becomes available. The set is empty unless an available entry has been ruled out.
 type searchSet struct {
 	started []*Consumer
-	// postponed are those that count as caught up although they have not looked at listRetry, because it is the turn of a
-	// new message.
+	// postponed holds the consumers that count as caught up without having searched listRetry, because they took a retry last and
+	// should get a new message next.
 	postponed []*Consumer
-	// leftAfterRetry is the tookRetry of the last consumer that has left, with which the next one begins. Otherwise a
-	// client that attaches again for each message would get nothing but retries.
+	// leftAfterRetry is tookRetry of the last consumer that left, and is inherited by the next consumer to join. Otherwise a
+	// client that reattaches for each message would get nothing but retries.
 	leftAfterRetry bool
 }
 
-// markStarted adds x to started. It must be called before its search moves.
+// markStarted adds x to started. Call markStarted before moving the search of x.
 func (s *searchSet) markStarted(x *Consumer) {
 	if !x.search.isStarted {
 		x.search.isStarted = true
@@ -112,7 +118,7 @@ func (s *searchSet) setCaughtUp(x *Consumer, caughtUp bool, consumers *consumerS
 	consumers.update(x)
 }
 
-// postpone lets x take a new message before it looks at listRetry.
+// postpone lets x take a new message before searching listRetry.
 func (s *searchSet) postpone(x *Consumer, consumers *consumerSet) {
 	if !x.search.isPostponed {
 		x.search.isPostponed = true
@@ -121,7 +127,8 @@ func (s *searchSet) postpone(x *Consumer, consumers *consumerSet) {
 	s.setCaughtUp(x, true, consumers)
 }
 
-// resumePostponed sends the postponed consumers to listRetry, because there is no new message. It reports whether there were any.
+// resumePostponed makes the postponed consumers search listRetry, because there is no new message. It reports whether any
+// consumer was postponed.
 func (s *searchSet) resumePostponed(consumers *consumerSet) bool {
 	for _, x := range s.postponed {
 		x.search.isPostponed = false
@@ -133,7 +140,7 @@ func (s *searchSet) resumePostponed(consumers *consumerSet) bool {
 	return resumed
 }
 
-// restart moves every search back to its beginning.
+// restart moves every search back to the start of the lists.
 func (s *searchSet) restart(consumers *consumerSet) {
 	for _, x := range s.started {
 		x.search = search{tookRetry: x.search.tookRetry}
@@ -151,7 +158,7 @@ func (s *searchSet) remove(x *Consumer) {
 	x.search = search{}
 }
 
-// announce tells the consumers that may take e that it has become available to them.
+// announce makes the consumers that may be eligible for e check e again, if e is available.
 func (c *Cursor) announce(e *Entry) {
 	if !e.list.isAvailable() {
 		return
@@ -160,7 +167,8 @@ func (c *Cursor) announce(e *Entry) {
 		x.search.in(e.list).reconsider(e.key())
 		c.searches.setCaughtUp(x, false, &c.consumers)
 	}
-	// No other consumer may take what the owner wants, so a busy cursor with many groups and consumers needs no loop.
+	// If the bucket's owner wants e, no other consumer is eligible. Skipping the loop below matters in a busy cursor with many
+	// groups and consumers.
 	if owner := c.ownerOf(e); owner != nil && c.wants(owner, e, false) == verdictTake {
 		notify(owner)
 		return
@@ -174,14 +182,14 @@ func (c *Cursor) announce(e *Entry) {
 }
 
 const (
-	// maxStepEntries bounds the entries that one Step looks at or moves.
+	// maxStepEntries bounds the number of entries that a Step checks or moves.
 	maxStepEntries = 64
-	// maxStepVisits ends a Step that has told this many consumers of entries.
+	// maxStepVisits ends a Step in which announce has visited this many consumers.
 	maxStepVisits = 4096
 )
 
-// searchList looks for the first entry of l that x may take. It returns false if there is none. Otherwise Step must
-// return the action, which need not be a Send: the search may be unfinished, or have other work to do first.
+// searchList looks for the first entry of l that x may take, and returns false if there is none. Otherwise Step must return the
+// action, which need not be a Send: the search may be unfinished, or have other work to do first.
 func (c *Cursor) searchList(x *Consumer, l list) (Action, bool) {
 	p := x.search.in(l)
 	for range maxStepEntries {
@@ -209,7 +217,7 @@ func (c *Cursor) searchList(x *Consumer, l list) (Action, bool) {
 			return c.sendIfCoveredByMark(x, e), true
 		case verdictPark:
 			c.park(e)
-			return Action{Kind: Continue}, true // the next message of its group may be in the other list
+			return Action{Kind: Continue}, true // the group's next message may be in the other list
 		case verdictUnknown:
 			return Action{Kind: Continue}, true // the next Step asks the next selector
 		default:
@@ -217,13 +225,13 @@ func (c *Cursor) searchList(x *Consumer, l list) (Action, bool) {
 			p.ruleOut(e)
 		}
 		if askedSelector {
-			break // a selector can be slow, so the caller must be able to stop after each
+			break // a selector can be slow, so the caller must be able to stop after each evaluation
 		}
 	}
 	return Action{Kind: Continue}, true
 }
 
-// prepare reports whether a waiting message is fit to be sent to x and is in memory. If not, it returns what to do instead.
+// prepare reports whether a waiting message is fit to be sent to x and is in memory. If not, Step must return the action.
 func (c *Cursor) prepare(x *Consumer, e *Entry) (Action, bool) {
 	if a, intercepted := c.intercept(e); intercepted {
 		return a, false
@@ -235,7 +243,8 @@ func (c *Cursor) prepare(x *Consumer, e *Entry) (Action, bool) {
 		return Action{}, true
 	}
 	if !c.isCoveredByMark(e) {
-		// The caller may free the payload while the cursor waits for the mark, so a read before that could repeat without end.
+		// Wait for the high-water mark before reading. The caller may free the payload during that wait, so reading first could
+		// make the cursor read the same payload again and again.
 		return c.waitForMark(e), false
 	}
 	// The other consumers are served during the read.

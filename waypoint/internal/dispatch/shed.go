@@ -2,24 +2,30 @@ package dispatch
 
 import "github.com/posthouse/posthouse/waypoint/internal/shard"
 
-// Shed frees up to about the given number of bytes. It forgets the newest waiting messages, and moves the lanes and the scan
-// back so that they find them again. It returns how many messages it has looked at, at most limit.
+// Shed frees up to about the given number of bytes, by evicting the entries of the newest waiting messages. The lanes and the
+// scan move back, so that these messages are found again later. Shed returns how many messages it has visited, at most limit.
 //
-// It keeps the oldest waiting message, which the scan would take again at once, and the messages that have been with a
-// consumer, whose entries know more than the scan would. All that it keeps can still be sent without memory.
+// For example, if messages 1 to 1,000 are waiting, freeing 23,200 bytes evicts the 100 entries from 901 to 1,000 (entryBytes is
+// 232), and moves the scan back to 900.
+//
+// Shed keeps the oldest waiting message, which the scan would pick up again at once. Shed also keeps the messages that a consumer
+// has held, because the scan could not restore the state in these entries. Every kept message can still be sent without further
+// memory.
 func (c *Cursor) Shed(bytes int64, limit int) (visited int) {
-	// During a rescan, the scan has to get to the entries ahead. It could not cross a gap without memory.
+	// Evict nothing during a rescan. The scan has to reach the entries ahead in order to file them, and without memory the scan
+	// could not get past an evicted message.
 	if c.marks.isRescanning(c.table.next.Seq) {
 		return 0
 	}
-	// The messages ahead go first. If they stayed, they would overtake earlier ones of their priority.
+	// Evict the entries ahead of the scan first. Otherwise they would overtake evicted earlier messages of the same priority.
 	if n := c.shedAhead(bytes, limit); n > 0 || c.table.waiting.Len() < 2 {
 		return n
 	}
-	// The walk goes from the newest to the oldest, and must stop before the oldest.
+	// The walk goes from newest to oldest, and must spare the oldest entry.
 	limit = min(limit, c.table.waiting.Len()-1)
 
-	// A message of a group waits for the scan if it lies ahead of it, so the scan must stay after each one that is kept.
+	// A grouped message ahead of the scan cannot be sent until the scan reaches it. So the scan must not move back past any
+	// grouped message that is kept.
 	var lastGrouped uint64
 	for seq, e := range c.table.out {
 		if c.groups.isGrouped(&e.Message) {
@@ -47,18 +53,18 @@ func (c *Cursor) Shed(bytes int64, limit int) (visited int) {
 	for _, e := range shed {
 		c.discard(e)
 	}
-	// The scan will meet settled messages again, and only their History tells it to skip them.
+	// The scan will meet settled messages again, and needs the History to recognize them.
 	c.marks.expectHistory(c.table.next.Seq)
 	c.table.moveNext(next)
 	c.lanes.restart()
 	return visited
 }
 
-// shedAhead is Shed for the messages ahead of the scan. It returns how many it has forgotten.
+// shedAhead is Shed for the messages ahead of the scan. It returns the number of evicted entries.
 func (c *Cursor) shedAhead(bytes int64, limit int) int {
 	var shed []*Entry
 	c.table.ahead.Reverse(func(seq uint64, e *Entry) bool {
-		isPassed := seq <= c.scanPosition() // by the provisional scan, which does not move back
+		isPassed := seq <= c.scanPosition() // passed by the provisional scan, which does not move back
 		if e.State == Waiting && !isPassed && !e.wasWithConsumer() {
 			shed = append(shed, e)
 		}

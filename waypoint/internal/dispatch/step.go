@@ -1,7 +1,7 @@
 package dispatch
 
-// TakeVisits returns how often an entry was announced to a consumer since the last call. That is the part of the
-// cursor's work that grows with the number of consumers.
+// TakeVisits returns and resets a count of the work that grows with the number of consumers or deliveries: the consumers that
+// were checked for an available entry, and the deliveries that were examined after a lost link.
 func (c *Cursor) TakeVisits() int {
 	visits := c.visits
 	c.visits = 0
@@ -27,7 +27,7 @@ func (c *Cursor) Step() Action {
 		return Action{Kind: Continue}
 	}
 	if c.outcomes.awaited > 0 {
-		// A failed message keeps its place (see backOff), so nothing may be sent until its failure is committed.
+		// An immediate retry must be sent next (see backOff), so nothing may be sent until the failure is committed.
 		return c.wait(WaitCommit)
 	}
 	if c.index.available() == 0 && len(c.searches.started) > 0 {
@@ -36,8 +36,8 @@ func (c *Cursor) Step() Action {
 	}
 
 	x := c.consumers.next()
-	// Buckets move only after all routers have claimed theirs. A move changes who may take what, so the searches
-	// restart.
+	// Buckets move only after all routers have made their claims. A move changes which consumer may take which message, so the
+	// searches restart.
 	if c.reconciled && !c.groups.ordered && c.buckets.needsRebalance(x) && c.buckets.rebalance(x, c.consumers.all) {
 		c.searches.restart(&c.consumers)
 		return Action{Kind: Continue}
@@ -50,7 +50,8 @@ func (c *Cursor) Step() Action {
 
 // search looks for a waiting message for x.
 func (c *Cursor) search(x *Consumer) Action {
-	// Retries alternate with other messages. If they always went first, a few failing ones would starve a slow consumer.
+	// Retries alternate with other messages. If retries always went first, a few failing messages would starve a slow consumer.
+	// With retries 1 and 2 due, and 4 and 5 new, the order is 1, 4, 2, 5.
 	if !x.search.tookRetry {
 		if a, found := c.searchList(x, listRetry); found {
 			return a
@@ -60,7 +61,7 @@ func (c *Cursor) search(x *Consumer) Action {
 		return a
 	}
 	if x.search.tookRetry {
-		// x has skipped listRetry. It returns to that list after a new message, or when the scan has none.
+		// x has skipped listRetry, and returns to that list after taking a new message, or when the scan finds no message.
 		c.searches.postpone(x, &c.consumers)
 	} else {
 		c.searches.setCaughtUp(x, true, &c.consumers)
@@ -68,11 +69,11 @@ func (c *Cursor) search(x *Consumer) Action {
 	return Action{Kind: Continue}
 }
 
-// scan takes the next message from the backlog, for x or for another consumer that may take it.
+// scan takes the next message from the backlog, for x or for another eligible consumer.
 func (c *Cursor) scan(x *Consumer) Action {
 	if c.groups.ordered && (c.groups.whole.waiting > 0 || !c.reconciled) {
-		// Nothing may pass the message that waits, so reading ahead would only fill the memory.
-		// Until all routers have reported, an earlier message may also be with one of them.
+		// No message may overtake the waiting message, so reading ahead would only waste memory. Until all routers have reported,
+		// a router may also hold an earlier message.
 		return c.idle(WaitGroup)
 	}
 	m, atEnd := c.backlog.After(c.scanPosition())
@@ -80,7 +81,7 @@ func (c *Cursor) scan(x *Consumer) Action {
 	case atEnd:
 		return c.idle(WaitMessage)
 	case c.stall(x):
-		// This comes before the read, which would be wasted on a consumer that cannot take the message.
+		// Check for a stall before reading, because the read would be wasted on a consumer that cannot take the message.
 		return Action{Kind: Continue}
 	case m == nil:
 		return c.wait(WaitRead)
@@ -92,8 +93,8 @@ func (c *Cursor) scan(x *Consumer) Action {
 	if c.marks.mayHaveHistory(m.Seq) {
 		history = c.backlog.History(m)
 	}
-	// Until all routers have reported, any of them may have a group, or a message that was sent ahead of the scan.
-	// The scan returns to these afterward.
+	// Until all routers have reported, any router may hold a group, or a message that was sent ahead of the scan. The provisional
+	// scan skips such messages, and the regular scan returns to them.
 	mustSkip := !c.reconciled && (m.Group != 0 || history.MaybeSeen)
 	if history.Settled || mustSkip {
 		c.advance(m)
@@ -136,25 +137,27 @@ func (c *Cursor) hasMemory() bool {
 	case !c.reconciled:
 		return c.table.len() == 0
 	}
-	// The oldest message can always be sent. Otherwise settled ranges, which only it can free, could stop the cursor forever.
+	// The backlog's oldest message is always allowed. The shard's record of the later, settled messages counts toward the
+	// cursor's memory, and is freed only when the oldest message is settled too. Without this exception, the cursor could stop
+	// forever.
 	return c.table.scanned() == 0
 }
 
-// scanKnown passes a message that has an entry already.
+// scanKnown advances the scan past a message that already has an entry, and files the entry if necessary.
 func (c *Cursor) scanKnown(m *Message, e *Entry) Action {
 	c.advance(m)
 	mayBeHeld := !c.reconciled && c.backlog.History(m).MaybeSeen
 	if !e.awaitsScan() || mayBeHeld {
 		return Action{Kind: Continue}
 	}
-	e.Due = m.Due // the timeline may have changed
+	e.Due = m.Due // the delivery time may have moved with a clock adjustment
 	c.file(e)
 	return c.filed(e)
 }
 
 // admit sends or files the new entry of a message that the scan for x has just passed.
 func (c *Cursor) admit(x *Consumer, e *Entry) Action {
-	// A message is not sent if a transaction has locked it, if it may have expired, or if it has to be dropped or dead-lettered.
+	// Do not send a message that is locked by a transaction, may have expired, or has to be dropped or dead-lettered.
 	if a, intercepted := c.intercept(e); intercepted {
 		return a
 	}
@@ -164,8 +167,8 @@ func (c *Cursor) admit(x *Consumer, e *Entry) Action {
 		return c.filed(e)
 	}
 
-	// Filing the message would bring it to the same consumer. Going straight there saves the work in the index.
-	// A message of a group goes to the owner of its bucket, if that consumer can take a message now.
+	// Fast path: send the message without filing it, which would only lead to the same consumer through the index. A grouped
+	// message goes to the bucket's owner, if the owner can take a message now.
 	taker := x
 	if owner := c.ownerOf(e); owner != nil && owner.heapIndex > 0 && c.backlog.HasWindow(owner) {
 		taker = owner
@@ -174,24 +177,25 @@ func (c *Cursor) admit(x *Consumer, e *Entry) Action {
 	if v == verdictTake && c.isCoveredByMark(e) {
 		return c.send(taker, e)
 	}
-	// If only the high-water mark is in the way, the search finds the message again, and waits for the mark.
+	// If only the high-water mark prevents sending, the search finds the message again, and waits for the mark.
 	c.putBack(e)
-	// Without a group, taker is x and the refusal is its own. In a group, a skip may only mean another consumer's turn.
+	// For an ungrouped message, taker is x, so x does not want the message. In a group, verdictSkip may only mean that another
+	// consumer has precedence.
 	if v == verdictSkip && e.group == nil {
 		return c.passUnselected(x, e)
 	}
 	return c.filed(e)
 }
 
-// passUnselected continues the scan after the selector of x has refused e, which is now in listReady.
+// passUnselected continues the scan after the selector of x has failed to match e, which is now in listReady.
 func (c *Cursor) passUnselected(x *Consumer, e *Entry) Action {
-	// The scan runs only if x has nothing to take from the lists. That is still so, and saves it a search.
+	// The scan runs only if the lists have nothing for x. That is still true, and recording so saves x a search.
 	c.searches.markStarted(x)
 	x.search.ready.ruleOutThrough(e)
 	c.searches.setCaughtUp(x, true, &c.consumers)
 
 	if len(c.consumers.all) == 1 {
-		// No other consumer is there to take it, so its payload is not worth keeping.
+		// No other consumer could take the message, so the payload is not worth caching.
 		return Action{Kind: Continue}
 	}
 	return c.filed(e)
@@ -199,14 +203,15 @@ func (c *Cursor) passUnselected(x *Consumer, e *Entry) Action {
 
 func (c *Cursor) filed(e *Entry) Action {
 	if e.list == listDelayed {
-		return Action{Kind: Continue} // its payload is not needed soon
+		return Action{Kind: Continue} // the payload is not needed soon
 	}
 	return Action{Kind: Filed, Entry: e}
 }
 
-// intercept takes a Waiting entry out, or delays it, if it must not be sent to anyone.
+// intercept locks, withholds or delays a Waiting entry if no consumer may get the message now.
 func (c *Cursor) intercept(e *Entry) (a Action, intercepted bool) {
-	// This is asked before IsExpired. Otherwise a message whose expiry is confirmed between the two calls would pass both.
+	// Call InDoubtUntil before IsExpired. Otherwise, if the doubt ended between the two calls, an expired message would pass both
+	// checks.
 	inDoubtUntil := c.backlog.InDoubtUntil(&e.Message)
 	switch {
 	case c.backlog.IsLocked(e.Seq):
@@ -222,14 +227,15 @@ func (c *Cursor) intercept(e *Entry) (a Action, intercepted bool) {
 	return Action{}, false
 }
 
-// stall takes x out of turn, and returns true, if its router has no memory for a delivery.
+// stall checks whether the router of x is out of memory for deliveries. If so, stall takes x out of consumerSet.ready until
+// Unstall, and returns true.
 func (c *Cursor) stall(x *Consumer) bool {
 	if c.backlog.HasWindow(x) {
 		return false
 	}
 	x.stalled = true
 	if x.draining && !c.exclusive {
-		// Other consumers may take all messages before the memory is there.
+		// End the drain now, because other consumers may take all messages before the router has memory again.
 		c.consumers.endDrain(x)
 	}
 	c.consumers.update(x)
@@ -254,7 +260,8 @@ func (c *Cursor) waitForMark(e *Entry) Action {
 	return a
 }
 
-// send gives e to x, unless e is a suspect and x has other deliveries. A suspect is always in a list, and then stays there.
+// send delivers e to x, unless e is a suspect and isolation requires x to settle other deliveries first. In that case e stays
+// filed: a suspect always comes from a list, never straight from the scan.
 func (c *Cursor) send(x *Consumer, e *Entry) Action {
 	c.updateIsolation(x, e)
 	if x.isBlockedByIsolation() {
@@ -263,7 +270,7 @@ func (c *Cursor) send(x *Consumer, e *Entry) Action {
 	}
 	x.search.tookRetry = e.list == listRetry
 	if x.search.isPostponed {
-		// x has had its turn at another kind of message, so it must look at listRetry again.
+		// x has now had a message that is not a retry, and so must search listRetry again.
 		c.searches.setCaughtUp(x, false, &c.consumers)
 	}
 	x.credit--
@@ -276,18 +283,19 @@ func (c *Cursor) send(x *Consumer, e *Entry) Action {
 	return Action{Kind: Send, Consumer: x, Entry: e}
 }
 
-// drainGrace is the longest redelivery delay, in milliseconds, that a drain waits for. A client that polls right after a
-// first failure thus gets the message again.
+// drainGrace is the longest redelivery delay, in milliseconds, that a drain waits for. A client that polls right after a first
+// failure thus gets the message again. For example, a drain waits out a delay of 10 ms, but ends at once if the delay is 1 s.
 const drainGrace = 50
 
-// idle is called when the scan cannot continue until something else happens. That is when drains end.
+// idle is called when the scan cannot continue until another event. It resumes postponed searches, then ends the drains that
+// expect no message, and finally returns a Wait.
 func (c *Cursor) idle(reason Reason) Action {
 	if c.searches.resumePostponed(&c.consumers) {
 		return Action{Kind: Continue}
 	}
 	var wakeAt int64
 	for _, x := range c.consumers.draining {
-		// The drain stays open for a message that is about to come. A paused cursor would not send that message.
+		// Keep the drain open if a message is expected soon, unless the cursor is paused and would not send that message.
 		if !c.paused && c.expectsMessage(x) {
 			if x.expectedAt > c.now {
 				wakeAt = earliest(wakeAt, x.expectedAt)
@@ -296,7 +304,7 @@ func (c *Cursor) idle(reason Reason) Action {
 		}
 		c.consumers.endDrain(x)
 		c.consumers.update(x)
-		return Action{Kind: Continue} // endDrain has changed the slice, and Step must return its notice
+		return Action{Kind: Continue} // endDrain has changed the slice, and Step must return the Drained notice
 	}
 	if c.paused {
 		return Action{Kind: Wait, Reason: reason}
@@ -311,7 +319,7 @@ func (c *Cursor) expectsMessage(x *Consumer) bool {
 	if x.awaitedPayloadSeq != 0 || x.stalled || x.returning > 0 || x.expectedAt > c.now {
 		return true
 	}
-	// A message that was due when the drain began waits only for the next command.
+	// A delayed message that was due when the drain began only needs the next command to advance Conditions.Applied.
 	e := c.index.first(listDelayed)
 	return e != nil && e.rank <= x.drainBegan
 }
@@ -324,7 +332,7 @@ func (c *Cursor) wait(reason Reason) Action {
 	switch e := c.index.first(listDelayed); {
 	case e == nil:
 	case e.rank <= c.now:
-		// It is due by the clock, but not yet by Conditions.Applied, which only a command advances.
+		// The message is due by Conditions.Now, but not yet by Conditions.Applied, which only a command advances.
 		a.NeedsCommand = true
 	default:
 		a.WakeAt = earliest(a.WakeAt, e.rank)

@@ -10,10 +10,10 @@ import (
 
 // table finds a cursor's entries by seq.
 type table struct {
-	// next is where the scan continues. It is the end of a message or of a dropped range, so its totals are exact.
+	// next is where the scan continues. next is always the end of a message or of a dropped range, so next.Totals is exact.
 	next shard.Position
 
-	out     map[uint64]*Entry         // the entries up to next that are out; a map, because every message passes through
+	out     map[uint64]*Entry         // the entries up to next that are out; a map for speed, because every message passes through
 	waiting btree.Map[uint64, *Entry] // the entries up to next that are Waiting
 	ahead   btree.Map[uint64, *Entry] // the entries after next, in any state
 }
@@ -36,7 +36,7 @@ func (t *table) find(seq uint64) *Entry {
 	return e
 }
 
-// insert adds an entry according to its seq and state. It must not be in the table.
+// insert adds e to out, waiting or ahead, according to e.Seq and e.State. e must not be in the table yet.
 func (t *table) insert(e *Entry) {
 	e.isAhead = e.Seq > t.next.Seq
 	switch {
@@ -51,7 +51,7 @@ func (t *table) insert(e *Entry) {
 	}
 }
 
-// delete removes an entry, if it is in the table.
+// delete removes an entry, if present.
 func (t *table) delete(e *Entry) {
 	switch {
 	case e.isAhead:
@@ -63,9 +63,9 @@ func (t *table) delete(e *Entry) {
 	}
 }
 
-// setState changes the state of an entry, and adds the entry if it is new.
+// setState changes the state of e, and moves e to the matching container. A new entry is thereby added to the table.
 func (t *table) setState(e *Entry, state State) {
-	// All states but Waiting share a container, so such a change moves nothing.
+	// All states except Waiting share a container, so a change between such states moves nothing.
 	staysOut := e.State != Waiting && state != Waiting
 	if staysOut {
 		e.State = state
@@ -76,7 +76,7 @@ func (t *table) setState(e *Entry, state State) {
 	t.insert(e)
 }
 
-// moveNext moves next in either direction, and moves the entries that it crosses to the other side.
+// moveNext moves next in either direction, and moves the entries in between into or out of ahead.
 func (t *table) moveNext(to shard.Position) {
 	var crossed []*Entry
 	if to.Seq < t.next.Seq {
@@ -101,7 +101,8 @@ func (t *table) within(ranges []shard.Range) (found []*Entry) {
 			span += min(r.Through, t.next.Seq) - r.From + 1
 		}
 	}
-	// The map has no order, so either each seq is looked up in it, or each of its entries in the ranges.
+	// out is unordered, so choose the shorter loop. With 1,000 entries in out, a range of 3 seqs takes 3 lookups, whereas a range
+	// of a million seqs takes a single pass over the 1,000 entries.
 	if span > uint64(len(t.out)) {
 		for seq, e := range t.out {
 			i := sort.Search(len(ranges), func(i int) bool { return ranges[i].Through >= seq })

@@ -19,7 +19,8 @@ var (
 	resourceDecisions = account.Resource{Name: "finishing transactions"}
 )
 
-// newDedupGauge counts only recent IDs, because the window of a single busy producer is sized to fill the bound.
+// newDedupGauge returns the gauge for Config.DedupBytes. The gauge counts only recent message IDs, because the deduplication
+// window of a single busy producer is sized to fill the bound.
 func newDedupGauge(cfg *Config) prometheus.Collector {
 	return boundgauge.New(resourceDedup, strconv.Itoa(int(cfg.Shard)), uint64(cfg.DedupBytes), cfg.Machine.Dedup.RecentBytes)
 }

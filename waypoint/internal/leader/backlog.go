@@ -19,22 +19,22 @@ type cursorBacklog struct {
 	d *dispatcher
 	c *cursor
 
-	// scanned is the message that After has returned during the present Step, or nil. Later it may have left the memory.
+	// scanned is the message that After returned during the current Step, or nil. After the Step, the message may be evicted.
 	scanned *message.Message
-	// loaded is the message that IsLoaded has last found during the present Step, or nil. A second lookup could fail, because
-	// Raft's goroutine may change the message's annotations at any time.
+	// loaded is the message that IsLoaded last found during the current Step, or nil. The message is kept because a second lookup
+	// could fail: Raft's goroutine may change the message's annotations at any time.
 	loaded *message.Message
 
 	finder *priority.Finder // nil until the core calls NextAt
 }
 
-// endStep forgets the messages of a Step, after its action has been carried out.
+// endStep clears scanned and loaded, after the dispatcher has carried out the action of a Step.
 func (b *cursorBacklog) endStep() {
 	b.scanned = nil
 	b.loaded = nil
 }
 
-// describe returns what the core has to know of a message.
+// describe converts a stored message to the metadata that the core needs.
 func (d *dispatcher) describe(m *message.Message) dispatch.Message {
 	described := dispatch.Message{
 		Seq: m.Seq, Before: m.Before, After: m.After, Time: m.Time, TTL: m.Expiry.TTL, Until: m.Expiry.Until, Group: m.Group,
@@ -86,17 +86,17 @@ func (b *cursorBacklog) NextAt(p shard.Priority, after, scanned uint64) (*dispat
 	return nil, !wait
 }
 
-// searchDisk runs a search off the loop, and then wakes the cursor.
+// searchDisk runs a search for urgent messages off the loop, and then wakes the cursor.
 func (b *cursorBacklog) searchDisk(search *priority.Search) {
 	d, c := b.d, b.c
-	finder := b.finder // a seek may replace it meanwhile
+	finder := b.finder // a seek may replace b.finder during the search
 	d.searcher.Do(c.payer, func(m *shard.Machine) {
 		err := search.Run(m, c.sub)
 		d.epoch.Post(func() {
 			finder.Finish(search, d.epoch.Now())
 			if err == nil {
 				d.wake(c)
-			} else if !errors.Is(err, storage.ErrNotFound) { // otherwise the subscription has been deleted
+			} else if !errors.Is(err, storage.ErrNotFound) { // ErrNotFound means that the subscription was deleted
 				d.log.Error("cannot search for urgent messages", "subscription", c.name, "error", err)
 				finder.Pause(d.epoch.Now()) // the next tick wakes a cursor in WaitFind
 			}
@@ -110,8 +110,9 @@ func (b *cursorBacklog) HasPriorityMark(m *dispatch.Message) bool {
 
 func (b *cursorBacklog) History(m *dispatch.Message) dispatch.History {
 	d, c := b.d, b.c
-	// A delayed message was not sent before its time. But that time moves when the clock is set back, and the history that a
-	// recovery has lost may have lasted beyond any time.
+	// A delayed message cannot have been sent before its delivery time, so a message that was not yet due counts as unseen. There
+	// are two exceptions. Delivery times move when the clock is set back. And a message that was stored before a recovery may
+	// have become due, and been sent, during the period whose commands the recovery has lost.
 	timeline := d.cfg.Raft.Timeline()
 	clockWasAdjusted := timeline != nil && (timeline.SetBack != 0 || timeline.Reversal != nil)
 	wasDue := m.Due <= c.maybeSeenAt || clockWasAdjusted || m.Seq < d.machine.Recovery()
@@ -119,7 +120,7 @@ func (b *cursorBacklog) History(m *dispatch.Message) dispatch.History {
 	return dispatch.History{DeliveryState: d.machine.DeliveryState(c.sub, m.Seq), MaybeSeen: wasMarked && wasDue}
 }
 
-// message returns a message with its payload and current annotations, or nil if it is not in memory.
+// message returns the message at seq with payload and current annotations, or nil if the message is not in memory.
 func (b *cursorBacklog) message(seq uint64) *message.Message {
 	if b.scanned != nil && b.scanned.Seq == seq {
 		return b.scanned
@@ -132,8 +133,8 @@ func (b *cursorBacklog) message(seq uint64) *message.Message {
 
 func (b *cursorBacklog) IsLoaded(seq uint64) bool { return b.message(seq) != nil }
 
-// Selects evaluates the selector of a queue's consumer. A queue stores every message, so that cannot be done on ingest. As
-// there, a malformed message matches.
+// Selects evaluates the selector of a queue's consumer. A queue stores every message, so this selector cannot be evaluated on
+// ingest. As on ingest, a malformed message matches.
 func (b *cursorBacklog) Selects(x *dispatch.Consumer, seq uint64) bool {
 	var head amqp.Sections
 	if _, err := head.ScanHead(b.message(seq).Payload); err != nil {
@@ -147,8 +148,9 @@ func (b *cursorBacklog) Selects(x *dispatch.Consumer, seq uint64) bool {
 
 func (b *cursorBacklog) IsExpired(m *dispatch.Message) bool { return b.expiryCause(m) != 0 }
 
-// InDoubtUntil covers the time in which the cluster cannot tell downtime from a wrong clock. Sending the message would be
-// wrong after downtime, and dropping it would be wrong otherwise. dispatcher.timelineChanged ends the wait.
+// InDoubtUntil delays a message that would expire if a pending clock jump were confirmed. Until the confirmation, the cluster
+// cannot tell downtime from a wrong clock: sending the message would be wrong after downtime, and dropping the message would be
+// wrong otherwise. dispatcher.timelineChanged ends the wait.
 func (b *cursorBacklog) InDoubtUntil(m *dispatch.Message) int64 {
 	if m.Expiry() == (shard.Expiry{}) {
 		return 0
@@ -161,7 +163,7 @@ func (b *cursorBacklog) InDoubtUntil(m *dispatch.Message) int64 {
 	return m.Expiry().Deadline(m.Time, timeline)
 }
 
-// expiryCause returns why a message is too old to be sent, or 0.
+// expiryCause returns why a message is too old to be sent, or 0 if the message may be sent.
 func (b *cursorBacklog) expiryCause(m *dispatch.Message) model.Cause {
 	cfg := b.d.cfg
 	c := b.c
@@ -172,8 +174,9 @@ func (b *cursorBacklog) expiryCause(m *dispatch.Message) model.Cause {
 	if m.Expiry() != (shard.Expiry{}) && m.Expiry().Deadline(m.Time, clock.Timeline()) <= clock.Now() {
 		return model.CauseExpired
 	}
-	// The limiter enforces max-age. But a move is not replicated, so an earlier leader may have stored the dead letter and sent
-	// later messages. This one must not follow them (G3). Only the committed time counts, as in limiter.Limiter.dropOverAge.
+	// Normally the limiter enforces max-age. But the move to a dead-letter address is not replicated, so an earlier leader may
+	// have stored m as a dead letter and then sent later messages. Sending m after those messages would break the order (G3). The
+	// age is measured by the committed time only, as in limiter.Limiter.dropOverAge.
 	maxAge := c.limits.MaxAge().Milliseconds()
 	isOverAge := maxAge > 0 && m.Time <= clock.Timeline().Cutoff(b.d.appliedTime, maxAge)
 	if isOverAge && c.movesDrops(cfg, model.CauseExpired) {
@@ -190,7 +193,7 @@ func (b *cursorBacklog) HasWindow(x *dispatch.Consumer) bool {
 		return true
 	}
 	if !l.stalled {
-		// raiseWindow wakes the link when the router grants more.
+		// raiseWindow wakes the link's cursor when the router raises the session's window.
 		l.stalled = true
 		l.session.links.stalled = append(l.session.links.stalled, l)
 	}

@@ -29,14 +29,14 @@ type Proposer interface {
 	VerifyLeader(ctx context.Context) error
 }
 
-// Config configures a Leader. A field is required unless its comment gives a default or makes it optional.
+// Config configures a Leader. A field is required unless its comment gives a default or says that the field is optional.
 type Config struct {
 	Shard   uint32 // the ID of the shard's Raft group
 	Machine *shard.Machine
 	Raft    Proposer
 
-	// Serve accepts the shard's sessions and passes them to s until stop is called, which closes them; see
-	// rpc.Hub.Serve. Neither function may call s before it returns.
+	// Serve accepts the shard's sessions and passes each session to s; see rpc.Hub.Serve. Calling stop closes the sessions.
+	// Neither Serve nor stop may call s before returning.
 	Serve func(term uint64, s rpc.Server) (stop func())
 
 	// FeatureLevel returns the cluster's feature level; see pb.FeatureLevel. It must not block.
@@ -48,23 +48,23 @@ type Config struct {
 	Shards     rpc.Caller
 	ShardCount uint32
 
-	// Pressure reports whether a shortage of disk or memory throttles or refuses publishers. It is called for each
-	// batch and several times a second, and must not block.
+	// Pressure reports whether low disk space or low memory throttles or refuses publishers. It is called for each batch and
+	// several times a second, and must not block.
 	Pressure func() rpc.Pressure
-	// DiskSurvey returns the latest survey, or nil to leave the disk limits as they are. It is called
-	// for each batch, and must not block.
+	// DiskSurvey returns the latest survey of the disks, or nil to leave the disk limits unchanged. It is called for each batch,
+	// and must not block.
 	DiskSurvey func() *DiskSurvey
 	// DiskShare returns the bound on the user who is about to fill the disks, or nil. It is called like DiskSurvey.
 	DiskShare func() *DiskShare
-	// UploadSpace returns the space for uploads, or nil to put no bound on them. It is called like DiskSurvey.
+	// UploadSpace returns the disk space for uploads of large messages, or nil for no bound. It is called like DiskSurvey.
 	UploadSpace func() *UploadSpace
-	// DropAllowance returns what the shard's drop logs may take, or nil for no bound. It is called like DiskSurvey.
+	// DropAllowance returns the disk and memory for the shard's drop logs, or nil for no bound. It is called like DiskSurvey.
 	DropAllowance func() *DropAllowance
 	// DropQuota returns the bytes of dropped messages that each subscription of a user may keep. It must not block.
 	DropQuota func(user string) uint64
 	// ShortOfLog reports whether publishes should wait; see raft.Group.ShortOfLogSpace. It is called like DiskSurvey.
 	ShortOfLog func() bool
-	// Volume returns the size of the members' volumes in bytes, or 0 if it is unknown. It must not block.
+	// Volume returns the size of the members' volumes in bytes, or 0 if the size is unknown. It must not block.
 	Volume func() uint64
 	// Clock measures the time budget of scans; the default is time.Now. Ages and expiry use the Raft group's clock.
 	Clock func() time.Time
@@ -80,7 +80,8 @@ type Config struct {
 	// Events receives events about subscriptions. It must not block.
 	Events func(rpc.Event)
 
-	// TestHook, if set, is called before each iteration of the loop ("loop") and each read ("read"). Tests block in it.
+	// TestHook, if set, is called before each iteration of the loop ("loop") and each read ("read"), so that tests can block
+	// there.
 	TestHook func(step string)
 
 	// Guard limits the routers that are not cluster members. The default trusts all routers.
@@ -89,7 +90,7 @@ type Config struct {
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer // default: no metrics
 
-	// CommandBytes bounds the payloads of one command, which may exceed it by one message. The default is 1 MiB.
+	// CommandBytes bounds the payloads of one command. The last message may exceed the bound. The default is 1 MiB.
 	CommandBytes int
 	CacheBytes   int64 // CacheBytes bounds the cache of recently stored messages. The default is 16 MiB.
 	ReadBytes    int64 // ReadBytes bounds the messages that are read ahead from disk for dispatch. The default is 16 MiB.
@@ -97,14 +98,15 @@ type Config struct {
 	DedupBytes int64
 	// SourceBytes bounds a replica's shard.SourceTable. The default is 8 MiB.
 	SourceBytes int64
-	// DispatchBudget is shared by the leaders of one node.
+	// DispatchBudget bounds the memory for dispatch state. All leaders of a node share the same budget.
 	DispatchBudget *DispatchBudget
-	// InboxBytes bounds one session's queued publishes and upload parts; a session that exceeds it is reset. The
-	// default is 64 MiB.
+	// InboxBytes bounds one session's queued publishes and upload parts. A session that exceeds the bound is reset. The default
+	// is 64 MiB.
 	InboxBytes int64
-	// StreamIdleTimeout is how long a publish stream without a session is retained, unless its router restarts. The default is 10 min.
+	// StreamIdleTimeout is how long a publish stream without a session is retained, unless the stream's router restarts. The
+	// default is 10 min.
 	StreamIdleTimeout time.Duration
-	// TrimBytes is how much a topic must grow to be trimmed before the usual delay. The default is 8 MiB.
+	// TrimBytes is how much a feed must grow to be trimmed before the usual delay. The default is 8 MiB.
 	TrimBytes int64
 }
 
@@ -148,7 +150,7 @@ func (c Config) Validate() error {
 	return errors.Join(errs...)
 }
 
-// The types in a Config, for the callers of this package, which need none of its subpackages otherwise.
+// Aliases for the types in a Config, so that callers do not have to import the subpackages.
 type (
 	DiskSurvey     = disk.Survey
 	DiskShare      = disk.Share
@@ -162,5 +164,5 @@ type (
 // NewDispatchBudget returns a Config.DispatchBudget of limit bytes.
 func NewDispatchBudget(limit int64) *DispatchBudget { return budget.New(limit) }
 
-// NewMemory returns a Config.Memory that throttles publishers above low bytes, and refuses them above full.
+// NewMemory returns a Config.Memory that throttles publishers above low bytes, and refuses publishes above full bytes.
 func NewMemory(low, full int64) *Memory { return pressure.NewMemory(low, full) }

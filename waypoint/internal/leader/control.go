@@ -16,8 +16,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// control executes the requests that change subscriptions: meta's cursor updates and the operators' drops and pauses. A
-// request is answered when its batch is applied.
+// control executes the requests that change subscriptions: meta's cursor updates and the operators' drops and pauses. A request
+// is answered when the batch that contains the change has been applied.
 type control struct {
 	*env
 	links        *linkManager
@@ -25,7 +25,7 @@ type control struct {
 	limiter      *limiter.Limiter
 	transactions *ingest.Transactions
 
-	// Called after a batch has deleted a cursor or changed its limits.
+	// These callbacks run after a batch has deleted a cursor or changed a cursor's limits.
 	onDeleted, onLimitsChanged func(*shard.Cursor)
 
 	updates    []*cursorUpdate
@@ -33,7 +33,7 @@ type control struct {
 
 	proposedUpdates    []*cursorUpdate
 	proposedOperations []*operation
-	proposedDeletes    []shard.Cursor // as they were before the batch
+	proposedDeletes    []shard.Cursor // the deleted cursors, as they were before the batch
 }
 
 // cursorUpdate is a request from meta to create, change or delete cursors.
@@ -41,8 +41,8 @@ type cursorUpdate struct {
 	request     *pb.UpdateCursorsRequest
 	reply       replyFunc
 	response    *pb.UpdateCursorsResponse
-	firstCreate int      // the index of its first CreateCursor in the command
-	busy        []uint64 // subscriptions that it could not delete because they are in use
+	firstCreate int      // the index in the command of the request's first CreateCursor
+	busy        []uint64 // subscriptions that were not deleted because they are in use
 }
 
 // operation is an operator's request to change one subscription.
@@ -78,7 +78,7 @@ func (c *control) dropMessages(req *pb.DropMessagesRequest, reply replyFunc) {
 		collect: func(b *batch.Batch, cur *shard.Cursor) bool {
 			skipping = req.Seq != 0 && !req.Erase && c.skipToDeadLetters(b, cur, req.Seq, reply)
 			if skipping {
-				// The move replies when it has ended, and a later batch drops the message.
+				// skipToDeadLetters replies when the move has ended. A later batch drops the message.
 				return false
 			}
 			if erased, readErr = droplog.Erase(c.machine, b, cur, req); readErr != nil {
@@ -100,8 +100,8 @@ func (c *control) dropMessages(req *pb.DropMessagesRequest, reply replyFunc) {
 	})
 }
 
-// skipToDeadLetters starts moving a message that an operator skips, and replies when that has ended. It returns false if the
-// message is not in the backlog, has no dead-letter address, or is on its way there already.
+// skipToDeadLetters starts dead-lettering a message that an operator skips, and replies when the move has ended. It returns false
+// if the message is not in the backlog, has no dead-letter address, or is already being moved.
 func (c *control) skipToDeadLetters(b *batch.Batch, cur *shard.Cursor, seq uint64, reply replyFunc) bool {
 	if !movesDrops(c.cfg, cur, model.CauseOperator) || c.deadLetters.isMoving(cur.Sub, seq) {
 		return false
@@ -127,7 +127,7 @@ func (c *control) skipToDeadLetters(b *batch.Batch, cur *shard.Cursor, seq uint6
 	return true
 }
 
-// skipDestination returns the dead-letter queue for a message that an operator skips, or "" if it is dropped instead.
+// skipDestination returns the dead-letter queue for a message that an operator skips, or "" if the message is dropped instead.
 // storedAddress is the address in the message's record.
 func (e *env) skipDestination(cur *shard.Cursor, storedAddress string) (string, error) {
 	to, err := move.Destination(e.cfg.Mover, cur, cur.AddressOf(storedAddress), model.CauseOperator)
@@ -137,7 +137,7 @@ func (e *env) skipDestination(cur *shard.Cursor, storedAddress string) (string, 
 	return to, nil
 }
 
-// pause handles pb.PauseRequest, which also resumes.
+// pause handles pb.PauseRequest, which either pauses or resumes a subscription.
 func (c *control) pause(req *pb.PauseRequest, reply replyFunc) {
 	c.operations = append(c.operations, &operation{
 		sub: req.Sub,
@@ -145,13 +145,12 @@ func (c *control) pause(req *pb.PauseRequest, reply replyFunc) {
 			duration := req.For
 			start := c.cfg.Raft.Now()
 			if req.Until != 0 {
-				// A pause runs on elapsed time, so its end becomes a duration. That is at least 1, because 0 would mean
-				// "resume".
+				// A pause is measured in elapsed time, so convert the wall time in req.Until to a duration. The duration is at
+				// least 1 ms, because 0 would mean "resume".
 				duration = max(req.Until-c.cfg.Raft.Timeline().Wall(start), 1)
 			}
 			if duration == 0 || duration == rpc.UntilResumed {
-				// Neither a resume nor an indefinite pause needs a start. Without one, repeating the request changes
-				// nothing.
+				// Neither a resume nor an indefinite pause needs a start time. Omitting the time makes the request idempotent.
 				start = 0
 			}
 			if status := b.Status(cur); status.Paused == duration && status.PausedAt == start {
@@ -175,19 +174,19 @@ func (c *control) collectOperations(b *batch.Batch) {
 		case op.collect(b, &cur):
 			c.proposedOperations = append(c.proposedOperations, op)
 		default:
-			// The operation has added nothing to the batch, so it need not wait for the command.
+			// The operation added nothing to the batch, so the response need not wait for the command.
 			op.respond(&cur)
 		}
 	}
 	c.operations = queue.Emptied(c.operations)
 }
 
-// collectCursorUpdates adds meta's requests to the batch. Numbered requests take effect in order, one per command, so
-// that a late one cannot undo a newer one. Any other number is answered with the expected one.
+// collectCursorUpdates adds meta's requests to the batch. Numbered requests take effect in order, one per command, so that a
+// delayed request cannot undo a newer request. The response to a request that is out of order gives the expected number.
 func (c *control) collectCursorUpdates(b *batch.Batch) {
 	for _, u := range c.updates {
 		if number := u.request.Number; number != 0 {
-			// The response must name a committed number, so it ignores what this batch may add.
+			// The response must be based on a committed number, so ignore the request that this batch may add.
 			expected := c.machine.LastMetaRequest() + 1
 			if number != expected || b.Cmd.MetaRequest != 0 {
 				u.reply(&pb.UpdateCursorsResponse{ExpectedNumber: expected}, nil)
@@ -199,7 +198,7 @@ func (c *control) collectCursorUpdates(b *batch.Batch) {
 		c.proposedUpdates = append(c.proposedUpdates, u)
 	}
 	c.updates = queue.Emptied(c.updates)
-	// The other components need these cursors after the command has deleted them.
+	// Copy the cursors, because onDeleted needs their state after the command has deleted them.
 	for _, sub := range b.Cmd.DeleteCursor {
 		if cur, ok := c.machine.Cursor(sub); ok {
 			c.proposedDeletes = append(c.proposedDeletes, cur)
@@ -219,8 +218,8 @@ func (c *control) collectUpdate(b *batch.Batch, u *cursorUpdate) {
 	}
 	b.Cmd.DeleteCursor = append(b.Cmd.DeleteCursor, req.End...)
 	b.Cmd.ReportReplaced = append(b.Cmd.ReportReplaced, req.ReportReplaced...)
-	// Meta asked for these deletions on older information, so the leader checks again. A prepared transaction that will
-	// store messages in the topic also keeps the cursor.
+	// Meta asked for these deletions based on information that may be stale, so the leader checks the condition again. A cursor
+	// is also kept if a prepared transaction will store messages in the cursor's feed.
 	deleteIf := func(subs []uint64, condition func(*shard.Cursor) bool) {
 		for _, sub := range subs {
 			if cur, ok := c.machine.Cursor(sub); ok && (!condition(&cur) || c.transactions.Reserved(cur.Feed).Messages > 0) {
@@ -232,7 +231,7 @@ func (c *control) collectUpdate(b *batch.Batch, u *cursorUpdate) {
 	}
 	isEmpty := func(cur *shard.Cursor) bool { return cur.Backlog.Messages == 0 && cur.Recoverable.Messages == 0 }
 	isIdle := func(cur *shard.Cursor) bool { return cur.Shared && isEmpty(cur) && len(cur.Holders) == 0 }
-	// The links of a new queue can move to another one, because they cannot hold a delivery.
+	// A queue that has never had a message has no deliveries in flight, so its links can move to the bound queue.
 	isNew := func(cur *shard.Cursor) bool { return cur.End == cur.Start && cur.Seeks == 0 && isEmpty(cur) }
 	deleteIf(req.EndIdle, isIdle)
 	deleteIf(req.EndEmpty, isEmpty)
@@ -244,8 +243,8 @@ func (c *control) collectUpdate(b *batch.Batch, u *cursorUpdate) {
 	c.limiter.Resume(req.Resume)
 }
 
-// collectSettings adds a subscription's new name, sharing and removed flag to the batch, and returns the limits to set. An
-// update with an old version changes nothing.
+// collectSettings adds a subscription's new name, sharing and removed flag to the batch, and returns the limits to set. An update
+// with a stale version changes nothing.
 func (c *control) collectSettings(b *batch.Batch, update *pb.CursorLimits) model.Limits {
 	limits := rpc.Limits(update.Limits).Enforced()
 	cur, ok := c.machine.Cursor(update.Sub)
@@ -268,12 +267,12 @@ func (c *control) collectSettings(b *batch.Batch, update *pb.CursorLimits) model
 	return limits
 }
 
-// applied notifies the other components of the batch's changes and answers its requests.
+// applied notifies the other components of the batch's changes, and answers the requests in the batch.
 func (c *control) applied(b *batch.Batch, res *shard.Result) {
 	for _, u := range c.proposedUpdates {
 		for _, sub := range u.request.EndUnbound {
 			if _, exists := c.machine.Cursor(sub); !exists {
-				c.links.queueReplaced(sub) // before onDeleted, which would end the links for good
+				c.links.queueReplaced(sub) // must precede onDeleted, which would end the links permanently
 			}
 		}
 	}
@@ -316,7 +315,7 @@ func (c *control) updateApplied(u *cursorUpdate, res *shard.Result) {
 		refuse(sub, "amqp:resource-locked", "subscription %d is in use")
 	}
 	if len(u.request.Limits) > 0 {
-		// The next batch drops what the new limits do not allow. Respond after that one.
+		// The next batch drops the messages that exceed the new limits. Queue the request again, to respond after that batch.
 		u.request = &pb.UpdateCursorsRequest{}
 		u.busy = nil
 		c.updates = append(c.updates, u)
@@ -325,7 +324,7 @@ func (c *control) updateApplied(u *cursorUpdate, res *shard.Result) {
 	u.reply(u.response, nil)
 }
 
-// failAll fails all requests at the end of the epoch. Those in the command in flight get the error unknown, because the
+// failAll fails all requests at the end of the epoch. The requests in the command in flight get the error unknown, because the
 // command may still be applied.
 func (c *control) failAll(unknown error) {
 	fail := func(updates []*cursorUpdate, operations []*operation, err error) {

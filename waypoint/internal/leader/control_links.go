@@ -11,12 +11,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// checkLinks handles pb.CheckLinksRequest. The checks run after the batch's attaches, so a link is either seen by its
-// check or refused by the fence.
+// checkLinks handles pb.CheckLinksRequest, with which meta asks whether subscriptions are in use. An unused subscription gets a
+// fence: from then on, the subscription refuses all link generations up to LinkCheck.Fence. The checks run after the batch's
+// attaches, so a concurrent attach is either seen by the check or refused by the fence.
 func (c *control) checkLinks(req *pb.CheckLinksRequest, reply replyFunc) {
 	var failure error
 	response := new(pb.CheckLinksResponse)
-	pending := len(req.Checks) + 1 // the extra one is for the last call of done, which answers a request without checks
+	pending := len(req.Checks) + 1 // +1 for the final call of done, which also answers a request without checks
 	done := func() {
 		switch pending--; {
 		case pending > 0:
@@ -43,7 +44,7 @@ func (c *control) checkLinks(req *pb.CheckLinksRequest, reply replyFunc) {
 			},
 			respond: func(*shard.Cursor) { done() },
 			fail: func(err error) {
-				// A subscription without a cursor has no link, so that is no failure.
+				// A subscription without a cursor has no link, so "not found" is not a failure.
 				if e, ok := errors.AsType[*rpc.Error](err); !ok || e.Condition != string(amqp.ErrCondNotFound) {
 					failure = err
 				}
@@ -54,13 +55,13 @@ func (c *control) checkLinks(req *pb.CheckLinksRequest, reply replyFunc) {
 	done()
 }
 
-// inUse reports whether a subscription has a link, or a router that may be about to reattach one. routerLost means that
+// inUse reports whether a subscription has a link, or has a router that may be about to reattach a link. routerLost means that
 // the holder of an exclusive subscription has no lease.
 func (lm *linkManager) inUse(b *batch.Batch, cur *shard.Cursor, routerLost bool) bool {
 	c := lm.dispatcher.find(cur.Sub)
 	if cur.Shared {
 		if len(cur.Holders) > 0 {
-			c = lm.openCursor(cur.Sub) // only an open cursor finds out that its holders are dead
+			c = lm.openCursor(cur.Sub) // holderTracker detects dead holders only for open cursors
 		}
 		return c != nil && c.sharedInUse()
 	}
@@ -70,11 +71,11 @@ func (lm *linkManager) inUse(b *batch.Batch, cur *shard.Cursor, routerLost bool)
 		return true
 	case c.exclusiveLink() != nil:
 		l := c.exclusiveLink()
-		// An implicit link has already ended at its router. It exists only for its last outcomes or its detach.
+		// An implicit link has already ended at the router, and exists only to commit the last outcomes or the detach.
 		return !l.implicit && l.state != linkDetaching
 	}
-	// This leader has no link, but the holder may have had one before. It may yet reattach if its router has no
-	// session, or has not finished reattaching. A router that has restarted has lost its links.
+	// This leader has no link, but the holder may have had a link earlier. The holder may still reattach if it has no session
+	// yet, or has not sent ReattachDone. A router that has restarted has lost its links.
 	return !routerLost && slices.ContainsFunc(cur.Holders, func(h shard.Holder) bool {
 		s := lm.holders.sessions.Find(h.Router)
 		return s == nil || (s.Incarnation == h.Incarnation && !s.Reattached)

@@ -13,49 +13,50 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// cursor is the leader's record of a subscription. It is created when the first link of the epoch attaches, or when a
-// message has to be moved. Its core decides what is sent; the other fields connect the core to links, reads and batches.
+// cursor is the leader's in-memory state for a subscription. A cursor is created ("opened") when the first link of the epoch
+// attaches, or when a message has to be moved. The cursor's core, a dispatch.Cursor, decides which consumer gets which message.
+// The other fields connect the core to links, reads and batches.
 type cursor struct {
-	payer  string // the user that is charged for it
+	payer  string // the user that is charged for the subscription
 	sub    uint64
 	name   string
 	feed   *feed
 	shared bool
 
 	boundQueue string // see shard.Cursor
-	forwards   bool   // its last link belongs to a forwarding rule
+	forwards   bool   // the most recent link belongs to a forwarding rule
 
 	core    *dispatch.Cursor // use dispatcher.coreOf for an event that depends on the time
-	backlog cursorBacklog    // what the core asks
+	backlog cursorBacklog    // answers the core's queries about the backlog
 
 	// Copies of the applied state.
 	limits        model.Limits
 	status        shard.SubscriptionStatus
 	gen           uint64       // the newest link generation
-	holder        shard.Holder // the router that has that generation
+	holder        shard.Holder // the router whose link has generation gen
 	end           uint64       // the last seq of the backlog while the subscription is suspended; otherwise noEnd
 	highWaterMark uint64       // messages up to this seq may be dispatched
-	seeks         uint64       // the generation
+	seeks         uint64       // the number of seeks so far
 	replayEnd     uint64       // the last seq that was stored before the latest seek
 
-	members map[memberKey]*member     // an exclusive cursor has at most one
-	links   int                       // the members that have a link
-	holders map[peer.RouterID]*holder // nil unless it is shared
+	members map[memberKey]*member     // an exclusive cursor has at most one member
+	links   int                       // the number of members that have a link
+	holders map[peer.RouterID]*holder // nil unless the cursor is shared
 
-	maybeSeen   uint64     // messages up to this seq may have been sent before the core began
-	maybeSeenAt int64      // but no delayed message with a later delivery time
-	startMarks  startMarks // and none beyond these
+	maybeSeen   uint64     // messages up to this seq may have been sent before the core started
+	maybeSeenAt int64      // excludes from maybeSeen the delayed messages that are due after this time
+	startMarks  startMarks // excludes from maybeSeen the messages above these marks
 	maxSent     uint64     // the highest seq sent in this epoch
 
-	// Dispatch stops while any of these is set.
+	// Dispatch stops while any of these three fields is set.
 	interruptThrough uint64 // the next batch interrupts deliveries up to this seq
-	fenced           bool   // the command in flight removes a holder, or seeks
+	fenced           bool   // the command in flight seeks or takes deliveries back; see markWriter.fence
 	evicting         bool   // the command in flight drops messages that dispatch could send
 
-	pendingDisposals int  // its messages in dispatcher.dead
-	dropping         bool // the command in flight drops any of its messages
+	pendingDisposals int  // the number of this cursor's messages in dispatcher.disposals
+	dropping         bool // the command in flight drops messages from this backlog
 
-	waitsFor        dispatch.Reason // why it last stopped; valid unless it is ready
+	waitsFor        dispatch.Reason // why dispatch last stopped; valid unless ready is set
 	ready           bool            // in dispatcher.ready
 	active          bool            // in dispatcher.active
 	atHead          bool            // in feedDispatch.waiters
@@ -74,24 +75,25 @@ type cursor struct {
 // noEnd is the end of a backlog that is not suspended.
 const noEnd = uint64(math.MaxUint64)
 
-// memberKey identifies a link across sessions. The routers of a shared subscription number their own links, so they need
-// no agreement on generations.
+// memberKey identifies a link across sessions. The key includes the router, so that the routers of a shared subscription can
+// number their links independently.
 type memberKey struct {
 	peer.RouterID
 	gen uint64
 }
 
-// member is a client's link to a subscription. Unlike a link, it outlives the session with the client's router.
+// member represents a client's link to a subscription. Unlike the type link, which belongs to one session, a member outlives the
+// session between the leader and the client's router.
 type member struct {
 	memberKey
 	consumer *dispatch.Consumer
-	selector *selector.Selector // of a queue's consumer; may be nil
+	selector *selector.Selector // the selector of a queue's consumer; may be nil
 	holder   *holder            // nil if the cursor is exclusive
-	link     *link              // nil while its router has no session
+	link     *link              // nil while the router has no session
 	acks     []rpc.DeliveryID
 }
 
-// memberOf returns the member of a consumer, or nil if there is no consumer or it has left.
+// memberOf returns the member of consumer x, or nil if x is nil or has left.
 func memberOf(x *dispatch.Consumer) *member {
 	if x == nil {
 		return nil
@@ -100,7 +102,7 @@ func memberOf(x *dispatch.Consumer) *member {
 	return m
 }
 
-// linkOf returns the link that has a message, or nil.
+// linkOf returns the link on which e was delivered, or nil.
 func linkOf(e *dispatch.Entry) *link {
 	if m := memberOf(e.Consumer()); m != nil {
 		return m.link
@@ -144,19 +146,20 @@ func (c *cursor) find(seq uint64) *dispatch.Entry {
 	return c.core.Find(seq)
 }
 
-// out yields the entries of the messages that are out, in no particular order. c may be nil.
+// out yields the entries of the messages that are out, in no particular order. A message is out unless its entry is Waiting: the
+// message is with a consumer, locked by a transaction, or withheld. c may be nil.
 func (c *cursor) out(yield func(*dispatch.Entry) bool) {
 	if c != nil {
 		c.core.Out(yield)
 	}
 }
 
-// maxDispatchedSeq returns the highest seq that this leader or an earlier one may have dispatched. It is at least 1, because a
-// high-water mark of 0 in a command means "unchanged".
+// maxDispatchedSeq returns the highest seq that this leader or an earlier leader may have dispatched. The result is at least 1,
+// because a high-water mark of 0 in a command means "unchanged".
 func (c *cursor) maxDispatchedSeq() uint64 { return max(c.maybeSeen, c.maxSent, 1) }
 
-// payloadID returns the rpc.Deliver.PayloadID for payload, which is a part of m. It is 0 if no other subscription can
-// share the payload, which spares both nodes the cost of caching it.
+// payloadID returns the rpc.Deliver.PayloadID for payload, which is a part of m. The ID is 0 if no other subscription can share
+// the payload, so that neither the leader nor the router caches the payload.
 func (c *cursor) payloadID(m *message.Message, payload []byte) uint64 {
 	mayBeShared := m.Shared || c.feed.dispatch.links > c.links
 	if len(payload) == 0 || !mayBeShared {
@@ -165,16 +168,16 @@ func (c *cursor) payloadID(m *message.Message, payload []byte) uint64 {
 	return m.Seq
 }
 
-// feedDispatch is the dispatch state of a topic.
+// feedDispatch is the dispatch state of a feed.
 type feedDispatch struct {
-	links int // attached to the topic's subscriptions
+	links int // the number of links to the feed's subscriptions
 
-	// waiters are the cursors that have credit and have scanned everything. A new message wakes only these.
+	// waiters are the cursors that have credit and have scanned up to the feed's head. A new message wakes only these cursors.
 	waiters []*cursor
 	minMark uint64 // the lowest high-water mark among waiters
 
 	statusDirty bool // in statusNotifier.dirty
 }
 
-// HasLinks reports whether any subscription of the topic has a link, in which case its payloads are worth caching.
+// HasLinks reports whether any subscription of the feed has a link, in which case the feed's payloads are worth caching.
 func (t *feed) HasLinks() bool { return t.dispatch.links > 0 }

@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// This file keeps the cursors in step with the state machine.
+// This file keeps the cursors consistent with the state machine.
 
 // add creates a cursor from the applied state.
 func (d *dispatcher) add(cur *shard.Cursor, t *feed) *cursor {
@@ -17,8 +17,8 @@ func (d *dispatcher) add(cur *shard.Cursor, t *feed) *cursor {
 		boundQueue: cur.BoundQueue, members: map[memberKey]*member{},
 		maybeSeen: d.inheritedMark(cur), maybeSeenAt: d.inheritedTime,
 	}
-	// The limiter may have checked the oldest message's TTL before this cursor existed. Without the flag, the first
-	// delivery would not schedule a new check, and an expired message behind the delivered one would stay in the backlog.
+	// The limiter may have checked the oldest message's TTL before this cursor existed. Without the flag, the first delivery
+	// would not schedule a new check, and an expired message behind the delivered message would stay in the backlog.
 	c.expiryChecked = true
 	c.backlog = cursorBacklog{d: d, c: c}
 	c.copyHolder(cur)
@@ -29,7 +29,7 @@ func (d *dispatcher) add(cur *shard.Cursor, t *feed) *cursor {
 	return c
 }
 
-// start copies the position of a subscription into c, and returns where its core has to begin.
+// start copies the position of a subscription from cur into c, and returns where the core must start scanning.
 func (d *dispatcher) start(c *cursor, cur *shard.Cursor) dispatch.Start {
 	c.seeks = cur.Seeks
 	c.replayEnd = cur.ReplayEnd
@@ -45,7 +45,7 @@ func (d *dispatcher) start(c *cursor, cur *shard.Cursor) dispatch.Start {
 	return dispatch.Start{Floor: cur.Floor, MaybeSeen: min(c.maybeSeen, cur.HighWaterMark), LastHistory: lastHistory}
 }
 
-// copyHolder copies the link generation, its router and the high-water mark.
+// copyHolder copies the link generation, the router that has that generation, and the high-water marks from cur.
 func (c *cursor) copyHolder(cur *shard.Cursor) {
 	c.gen = cur.Gen
 	c.highWaterMark = cur.HighWaterMark
@@ -66,26 +66,26 @@ func (d *dispatcher) remove(c *cursor) {
 	delete(d.cursors, c.sub)
 }
 
-// moveTo follows a subscription to its topic after a rebind. Its messages have the same seqs and totals there, so the core and the
-// links continue.
+// moveTo switches a cursor to feed t after a rebind. The subscription's messages have the same seqs and totals in t, so the core
+// and the links continue unchanged.
 func (d *dispatcher) moveTo(sub uint64, t *feed) {
 	c := d.cursors[sub]
 	if c == nil || c.feed == t {
 		return
 	}
-	d.feedGrew(c.feed) // takes c off the list of waiters
+	d.feedGrew(c.feed) // removes c from the old feed's waiters
 	c.feed.dispatch.links -= c.links
 	t.dispatch.links += c.links
 	c.feed = t
-	c.backlog.finder = nil // a running search may be reading the old topic
+	c.backlog.finder = nil // a running search may be reading the old feed
 	d.reads.discard(c)
 	d.changed(c)
 }
 
-// restart makes the core forget its entries and begin again at the floor, as after a seek. The links keep their deliveries,
-// but the outcomes are acknowledged and ignored, like those of dropped messages.
+// restart makes the core discard its entries and scan again from the floor, as after a seek. The links keep their deliveries, but
+// the leader acknowledges and ignores the outcomes, as for dropped messages.
 func (d *dispatcher) restart(c *cursor, cur *shard.Cursor, moveDropped func(sub, seq uint64)) {
-	// The core forgets what it has sent, so those messages must count as possibly seen from now on (G4).
+	// The core forgets which messages were sent, so those messages must count as possibly seen (G4).
 	c.maybeSeen = max(c.maybeSeen, c.maxSent)
 	c.maybeSeenAt = max(c.maybeSeenAt, d.appliedTime)
 	d.coreOf(c).Reset(d.start(c, cur), func(e *dispatch.Entry) { c.entryRemoved(e, moveDropped) })
@@ -93,7 +93,8 @@ func (d *dispatcher) restart(c *cursor, cur *shard.Cursor, moveDropped func(sub,
 	d.changed(c)
 }
 
-// entryRemoved ends what waits for a message that has left the backlog.
+// entryRemoved cleans up after a message that has left the backlog: it ends the message's move, returns the gap report, and
+// acknowledges a pending outcome.
 func (c *cursor) entryRemoved(e *dispatch.Entry, moveDropped func(sub, seq uint64)) {
 	if e.State == dispatch.Withheld {
 		moveDropped(c.sub, e.Seq)
@@ -102,23 +103,24 @@ func (c *cursor) entryRemoved(e *dispatch.Entry, moveDropped func(sub, seq uint6
 	ackUncommitted(e)
 }
 
-// ackUncommitted acknowledges the outcome of a message, if it has one that will not be committed after all.
+// ackUncommitted acknowledges the pending outcome of e, if any, as ignored. Call it when that outcome will never be committed.
 func ackUncommitted(e *dispatch.Entry) {
 	if l := linkOf(e); l != nil && e.State == dispatch.Settling {
 		l.session.Send(&rpc.OutcomeAck{Sub: l.sub, Gen: l.gen, Ignored: true, Items: []rpc.DeliveryID{deliveryID(e)}})
 	}
 }
 
-// releaseIdle frees the memory that cursors no longer need. While memory is short, that includes the waiting messages of a
-// subscription without links. Its next link scans them again. Cursors that are idle stop being active.
+// releaseIdle frees the memory that cursors no longer need, and removes the idle cursors from dispatcher.active. While the
+// DispatchBudget enforces the shares, releaseIdle also discards the waiting entries of subscriptions without links. The next link
+// scans those messages again.
 func (d *dispatcher) releaseIdle() {
 	isLowOnMemory := d.cfg.DispatchBudget.EnforcesShares()
-	// A new map, because ranging over one costs as much as at its largest.
+	// Build a new map, because iterating over a Go map costs as much as when the map was largest.
 	active := map[*cursor]struct{}{}
 	for c := range d.active {
 		// A restart must lose only waiting entries, which a scan can find again.
 		if isLowOnMemory && len(c.members) == 0 && c.core.Waiting() > 0 && !c.hasOut() {
-			// It also needs a cursor that is in step with the state machine, so no command may be in flight.
+			// A restart also needs c to be consistent with the state machine, so no command may be in flight.
 			if cur, ok := d.machine.Cursor(c.sub); ok && cur.Seeks == c.seeks && !d.epoch.Proposing() {
 				d.restart(c, &cur, nil)
 			}
@@ -155,7 +157,7 @@ func (c *cursor) hasOut() bool {
 	return false
 }
 
-// timelineChanged makes the cursors work out their deadlines again.
+// timelineChanged makes the cursors recompute their deadlines.
 func (d *dispatcher) timelineChanged() {
 	d.timers.fireAll()
 	for _, c := range d.cursors {
@@ -166,8 +168,8 @@ func (d *dispatcher) timelineChanged() {
 	}
 }
 
-// collectClock makes sure that the batch is proposed if a cursor waits for the state machine's time. It must come last,
-// because markWriter finds the results of its own operations by their positions in the command.
+// collectClock adds a no-op to an empty batch if a cursor waits for the state machine's time to advance. collectClock must run
+// last, because markWriter finds its own operations by their positions in the command.
 func (d *dispatcher) collectClock(b *batch.Batch) {
 	waitsForClock := len(d.needClock) > 0 || b.NeedsClock
 	if waitsForClock && b.Cmd.Empty() {
@@ -175,8 +177,8 @@ func (d *dispatcher) collectClock(b *batch.Batch) {
 	}
 }
 
-// proposing stops the cursors from which the batch evicts messages, until backlogChanged is called. If the command were
-// lost, a message that was sent meanwhile would have overtaken them.
+// proposing stops the cursors from which the batch evicts messages, until backlogChanged is called. Otherwise, if the command
+// were lost, a message sent in the meantime would have overtaken the messages that were to be evicted.
 func (d *dispatcher) proposing(b *batch.Batch) {
 	for sub, change := range b.Changes {
 		if c := d.cursors[sub]; c != nil {
@@ -186,7 +188,7 @@ func (d *dispatcher) proposing(b *batch.Batch) {
 	}
 }
 
-// applied wakes the cursors that waited for a command. time is that of the command.
+// applied wakes the cursors that waited for a command. time is the timestamp of the applied command.
 func (d *dispatcher) applied(b *batch.Batch, time int64) {
 	d.appliedTime = max(d.appliedTime, time)
 	d.marks.applied(b)
@@ -197,14 +199,14 @@ func (d *dispatcher) applied(b *batch.Batch, time int64) {
 	d.cfg.DispatchBudget.Refresh()
 }
 
-// backlogChanged updates a cursor after a change of its backlog has been applied. It calls moveDropped for each dropped
-// message that was being moved.
+// backlogChanged updates a cursor after a change to the backlog has been applied. It calls moveDropped for each dropped message
+// that was being moved.
 func (d *dispatcher) backlogChanged(sub uint64, change *batch.Change, moveDropped func(sub, seq uint64)) {
 	c := d.cursors[sub]
 	if c == nil {
 		return
 	}
-	// Step serves a cursor that this batch has stopped before the next batch can stop it again.
+	// Make leaderState.Step serve the cursor before the next batch can stop the cursor again.
 	d.evicted = d.evicted || (c.evicting && c.links > 0)
 	c.evicting = false
 	c.dropping = false
@@ -228,7 +230,7 @@ func (d *dispatcher) gapsGrew(subs []uint64) {
 	}
 }
 
-// removeRanges tells the core that messages have left the backlog. It sorts the ranges.
+// removeRanges notifies the core that messages have left the backlog. It sorts ranges in place.
 func (d *dispatcher) removeRanges(c *cursor, ranges []shard.Range, moveDropped func(sub, seq uint64)) {
 	if len(ranges) > 0 {
 		d.coreOf(c).Remove(ranges, func(e *dispatch.Entry) { c.entryRemoved(e, moveDropped) })
@@ -245,8 +247,8 @@ func (d *dispatcher) limitsChanged(cur *shard.Cursor) {
 	}
 }
 
-// inDoubtThrough returns the seq up to which a router may hold deliveries that this leader does not know of, because an
-// earlier leader made them and the router has not reattached. It returns 0 if there are none.
+// inDoubtThrough returns the seq up to which messages are in doubt, or 0 if none are. A message is in doubt if an earlier leader
+// may have delivered the message to a router that has not yet reattached.
 func (d *dispatcher) inDoubtThrough(cur *shard.Cursor) uint64 {
 	c := d.cursors[cur.Sub]
 	isReconciled := c != nil && c.core.IsReconciled()
@@ -262,7 +264,7 @@ func (d *dispatcher) inheritedMark(cur *shard.Cursor) uint64 {
 	return min(max(cur.HighWaterMark, cur.PriorityMarks.Max()), d.inheritedSeq)
 }
 
-// track returns the entry of an unsettled message, which it gets if it has none.
+// track returns the core's entry for an unsettled message, creating the entry if necessary.
 func (d *dispatcher) track(c *cursor, m *message.Message) *dispatch.Entry {
 	described := d.describe(m)
 	d.wake(c)
@@ -279,7 +281,7 @@ func (d *dispatcher) release(c *cursor, e *dispatch.Entry) {
 // join adds a member for a link. h is nil if the cursor is exclusive.
 func (d *dispatcher) join(c *cursor, l *link, h *holder) *member {
 	m := &member{memberKey: memberKey{l.session.RouterID, l.gen}, holder: h, selector: l.selector}
-	// A link's claim to be the active consumer counts only if its router was a holder under the previous leader.
+	// A link's claim to be the active consumer counts only if the link's router was a holder under the previous leader.
 	wasActive := h == nil || (l.report.active && h.inherited)
 	m.consumer = d.coreOf(c).Join(dispatch.JoinOptions{Data: m, HasSelector: m.selector != nil, WasActive: wasActive})
 	c.members[m.memberKey] = m
@@ -289,7 +291,7 @@ func (d *dispatcher) join(c *cursor, l *link, h *holder) *member {
 	return m
 }
 
-// leave removes a member that has no link. Its unsettled deliveries go to others.
+// leave removes a member that has no link. The member's unsettled deliveries become available to other consumers.
 func (d *dispatcher) leave(c *cursor, m *member) {
 	for e := range m.consumer.Deliveries {
 		if e.State == dispatch.Sent {

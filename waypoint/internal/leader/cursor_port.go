@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// cursorPort is the side of the leader that sends messages, as the limiter and ingest use it.
+// cursorPort gives the limiter and ingest access to the components that send messages.
 type cursorPort struct {
 	feeds       *feedTable
 	dispatcher  *dispatcher
@@ -45,7 +45,7 @@ func (p *cursorPort) Suspended(sub, end uint64) {
 	}
 }
 
-// Resumed implements limiter.Cursors. BacklogChanged reports what the subscription has skipped.
+// Resumed implements limiter.Cursors. BacklogChanged reports the messages that were dropped while the subscription was suspended.
 func (p *cursorPort) Resumed(sub uint64) {
 	if c := p.dispatcher.find(sub); c != nil {
 		c.end = noEnd
@@ -53,7 +53,7 @@ func (p *cursorPort) Resumed(sub uint64) {
 	}
 }
 
-// isFree is lastvalue.Config.IsFree.
+// isFree implements lastvalue.Config.IsFree. A message is free unless it is out, in doubt or locked.
 func (p *cursorPort) isFree(cur *shard.Cursor, seq uint64, priority shard.Priority) bool {
 	d := p.dispatcher
 	e := d.find(cur.Sub).find(seq)
@@ -66,7 +66,7 @@ func (p *cursorPort) isFree(cur *shard.Cursor, seq uint64, priority shard.Priori
 // Appending implements ingest.Dispatch.
 func (p *cursorPort) Appending(b *batch.Batch, id, last uint64) ingest.Feed {
 	t := p.feeds.open(id)
-	// Raising the high-water marks in this command saves waiting consumers a second one.
+	// Raise the high-water marks in this command, so that the waiting consumers do not need a second command.
 	p.dispatcher.marks.collectAtHead(b, t, last)
 	return t
 }

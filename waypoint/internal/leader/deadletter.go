@@ -23,22 +23,32 @@ const (
 	maxMoveMessages = 64
 	// maxMoveJobs bounds the jobs that run at a time.
 	maxMoveJobs = 4
-	// maxExpiring is how many expired messages of a subscription are moved at a time. The others wait in its backlog.
+	// maxExpiring is how many expired messages of a subscription are moved at a time. Further expired messages wait in the
+	// backlog.
 	maxExpiring = 1024
 	// A failed move is retried with exponential backoff between these bounds.
 	minMoveBackoff, maxMoveBackoff = 500 * time.Millisecond, 10 * time.Second
 )
 
 // deadLetters disposes of messages that were rejected, have reached max-deliveries or have expired. If the address has a
-// dead-letter address, it moves them there, and moves them back when an operator requeues them.
+// dead-letter address, deadLetters moves the messages there, and moves them back when an operator requeues them.
 //
-// A message that is being moved stays in its backlog, withheld from dispatch, until it is stored at its destination; only then
-// does a batch drop it. If the leader fails in between, the next one finds the message by its flags in the state machine
-// and moves it again with the same key, so the destination stores it once.
-// Each user has one move.Job at a time, so that its large or numerous dead letters do not delay those of others (G15).
+// The destination may be in another shard, so a move cannot be atomic, and takes three steps:
 //
-// The key includes the cursor's generation, because a message that a seek has brought back may be moved again. A seek
-// waits for the moves in progress, and abandons any that begin while it commits, so no move changes its key.
+//  1. beginMove withholds the message from dispatch. The message stays in the backlog.
+//  2. A move.Job publishes the message to the destination, with a deduplication key.
+//  3. Once the destination has stored the message, a batch drops the message from the backlog.
+//
+// If the leader fails before step 3, the next leader finds the message by its flags in the state machine, or finds the message
+// expired again. That leader repeats the move with the same key, so the destination stores only one copy. An operator's requeue
+// or skip is not resumed in this way; the request fails instead.
+//
+// The key includes the cursor's number of seeks, because a message that a seek has brought back may be moved again. A seek waits
+// for the moves in progress, and abandons any moves that begin while the seek commits, so the key of a move never changes.
+//
+// Each user has one move.Job at a time, so that large or numerous dead letters do not delay other users (G15). For example, 150
+// small dead letters of one subscription take three consecutive jobs, of 64, 64 and 22 messages. While the destination refuses
+// the messages, the move is retried after 0.5, 1, 2, 4 and 8 s, and then every 10 s.
 type deadLetters struct {
 	*env
 	dispatcher *dispatcher
@@ -46,12 +56,12 @@ type deadLetters struct {
 
 	pending []uint64               // subscriptions to scan for messages that must not be delivered again
 	moves   map[uint64]*moveState  // by subscription
-	queue   queue.Ring[*moveState] // have messages to move
-	running map[string]bool        // the users that have a move.Job
-	moved   []*moveState           // have moved messages for the next batch to drop
+	queue   queue.Ring[*moveState] // subscriptions with messages to move
+	running map[string]bool        // the users that have a running move.Job
+	moved   []*moveState           // subscriptions with moved messages for the next batch to drop
 
-	requeues map[*requeue]struct{} // not yet answered
-	finished []*requeue            // answered once the next batch has dropped their messages
+	requeues map[*requeue]struct{} // the requests that are not yet answered
+	finished []*requeue            // requests to answer once the next batch has dropped the moved messages
 	proposed []*requeue
 }
 
@@ -63,9 +73,9 @@ type moveState struct {
 
 	// The withheld messages, by seq.
 	toMove btree.Map[uint64, pendingMove]
-	toDrop btree.Map[uint64, pendingMove] // stored at their destination
+	toDrop btree.Map[uint64, pendingMove] // already stored at the destination
 
-	// Set while moves fail.
+	// These fields are set while moves fail.
 	lastError    string
 	failingSince int64 // Unix milliseconds
 	backoff      time.Duration
@@ -75,8 +85,8 @@ type moveState struct {
 // pendingMove says why a message is moved.
 type pendingMove struct {
 	cause   model.Cause
-	request *requeue // the operator's request that waits for it, or nil
-	stored  bool     // its destination has it; false if it has turned out to have none
+	request *requeue // the operator's request that waits for the move, or nil
+	stored  bool     // the destination has stored the message; false if there was no destination
 }
 
 func newDeadLetters(e *env, d *dispatcher, links *linkManager) *deadLetters {
@@ -144,7 +154,7 @@ func (d *deadLetters) beginMove(c *cursor, e *dispatch.Entry, m pendingMove) {
 	}
 	c.gaps.Returned(&e.GapTicket)
 	d.dispatcher.coreOf(c).Withhold(e)
-	d.dispatcher.wake(c) // the message may have held its group
+	d.dispatcher.wake(c) // the message may have blocked its message group
 	s := d.stateOf(c)
 	s.toMove.Set(e.Seq, m)
 	if !s.queued {
@@ -192,7 +202,7 @@ func (d *deadLetters) dropMoved(b *batch.Batch, s *moveState) {
 	}
 }
 
-// drop adds messages that dispatch would not send to the batch as dropped.
+// drop makes the batch drop messages that dispatch would not send.
 func (d *deadLetters) drop(b *batch.Batch, sub uint64, cause model.Cause, messages ...shard.Range) {
 	change := b.Change(sub)
 	for _, x := range messages {
@@ -222,14 +232,14 @@ func (d *deadLetters) collectDisposals(b *batch.Batch) {
 		if !isWithheld || d.isMoving(c.sub, e.Seq) || b.Changes[c.sub].Drops(e.Seq) {
 			continue
 		}
-		// The cause is worked out again, because the limits may have changed since.
+		// Determine the cause again, because the limits may have changed since the message was queued.
 		cause := d.machine.DeadLetterCause(c.sub, e.Seq)
 		if cause == 0 {
 			cause = c.backlog.expiryCause(&e.Message)
 		}
 		switch key := (dropKey{c.sub, cause}); {
 		case cause == 0:
-			d.dispatcher.release(c, e) // its limit was raised meanwhile
+			d.dispatcher.release(c, e) // the limit was raised in the meantime
 		case c.movesDrops(d.cfg, cause):
 			d.begin(c, e, cause)
 		default:
@@ -251,8 +261,9 @@ func (d *deadLetters) collectDisposals(b *batch.Batch) {
 	}
 }
 
-// scan disposes of the messages of a subscription that an earlier leader has flagged. If the subscription has no link, it
-// also disposes of those that exceed max-deliveries; otherwise dispatch finds them. It returns false if the budget ran out.
+// scan disposes of the messages of a subscription that an earlier leader has flagged. If the subscription has no link, scan also
+// disposes of the messages that exceed max-deliveries; with a link, dispatch finds those messages. scan returns false if the
+// budget ran out.
 func (d *deadLetters) scan(b *batch.Batch, sub uint64, budget *batch.ScanBudget) bool {
 	cur, ok := d.machine.Cursor(sub)
 	if !ok {
@@ -290,29 +301,30 @@ func (d *deadLetters) dispose(b *batch.Batch, cur *shard.Cursor, cause model.Cau
 	}
 }
 
-// MovesExpired reports whether a subscription dead-letters the messages that exceed their TTL or its max-age.
+// MovesExpired reports whether a subscription dead-letters the messages that exceed their TTL or max-age.
 func (d *deadLetters) MovesExpired(cur *shard.Cursor) bool {
 	return !cur.IsHistory() && movesDrops(d.cfg, cur, model.CauseExpired)
 }
 
-// TooManyExpiring reports whether a scan has to leave further expired messages until others have been moved.
+// TooManyExpiring reports whether maxExpiring messages are being moved, so that the expiry scan must not start further moves.
 func (d *deadLetters) TooManyExpiring(cur *shard.Cursor) bool {
 	return d.moving(cur.Sub) >= maxExpiring && d.MovesExpired(cur)
 }
 
-// movesDrops reports whether a subscription dead-letters the messages that it drops for cause. A non-durable reader of
-// a history never does: it only looks at messages that other subscriptions process.
+// movesDrops reports whether a subscription dead-letters the messages that are dropped for cause. A non-durable reader of a
+// history never dead-letters, because a reader only looks at messages that other subscriptions process.
 func movesDrops(cfg *Config, cur *shard.Cursor, cause model.Cause) bool {
 	_, source := cur.RuleKey(cur.CoveredAddresses())
 	return cause.IsLoss() && !model.IsReaderName(cur.Name) && cfg.Mover.DeadLetterAddress(source, cause) != ""
 }
 
-// movesDrops is the function of that name for the leader's copy of a cursor.
+// movesDrops calls the function movesDrops with the leader's copy of the cursor's state.
 func (c *cursor) movesDrops(cfg *Config, cause model.Cause) bool {
 	return movesDrops(cfg, &shard.Cursor{Name: c.name, BoundQueue: c.boundQueue, View: c.feed.view}, cause)
 }
 
-// MoveExpired starts moving the free messages in x, up to maxExpiring.
+// MoveExpired starts moving the messages in x, until maxExpiring moves are pending. The limiter passes only free messages, which
+// no consumer or transaction holds.
 func (d *deadLetters) MoveExpired(cur *shard.Cursor, x shard.Range, cause model.Cause) error {
 	c := d.links.openCursor(cur.Sub)
 	it, err := d.machine.Messages(cur.Feed, x.From)
@@ -326,13 +338,13 @@ func (d *deadLetters) MoveExpired(cur *shard.Cursor, x shard.Range, cause model.
 	return it.Close()
 }
 
-// startMove starts a move.Job for the next subscription of each user that has none running.
+// startMove starts a move.Job for the next queued subscription of each user that has no running job, up to maxMoveJobs.
 func (d *deadLetters) startMove() {
 	var served []*moveState
 	for n := d.queue.Len(); n > 0 && len(d.running) < maxMoveJobs; n-- {
 		s := d.queue.Pop()
 		if d.running[s.cursor.payer] || d.epoch.Now().Before(s.retryAt) {
-			// The user has a job already, or the subscription backs off after a failure.
+			// The user already has a job, or the subscription is in backoff after a failure.
 			d.queue.Push(s)
 			continue
 		}
@@ -348,13 +360,13 @@ func (d *deadLetters) startMove() {
 			d.epoch.Post(func() { d.jobDone(s, job) })
 		})
 	}
-	// These go behind the subscriptions that were passed over, so that those of one user take turns.
+	// Queue the served subscriptions behind the skipped subscriptions, so that a user's subscriptions are served round-robin.
 	for _, s := range served {
 		d.queue.Push(s)
 	}
 }
 
-// newJob returns a job for a subscription's oldest unmoved messages, or nil if it has none.
+// newJob returns a job for a subscription's oldest unmoved messages, or nil if there are none.
 func (d *deadLetters) newJob(s *moveState) *move.Job {
 	c := s.cursor
 	if !d.dispatcher.isLive(c) || s.toMove.Len() == 0 {
@@ -381,7 +393,7 @@ func (d *deadLetters) jobDone(s *moveState, job *move.Job) {
 	delete(d.running, s.cursor.payer)
 	c := s.cursor
 	if !d.dispatcher.isLive(c) || c.seeks != job.Seeks {
-		return // its moves were abandoned, and its requeues answered
+		return // a deletion or seek has abandoned the moves and answered the requeues
 	}
 	if job.Denied > 0 {
 		d.log.Warn("dropping dead letters, because the user may not receive from their address; "+
@@ -394,23 +406,23 @@ func (d *deadLetters) jobDone(s *moveState, job *move.Job) {
 		case !ok:
 			continue // dropped in the meantime
 		case m.Err != nil && pending.request == nil:
-			// A dead letter stays in toMove, and a job after the backoff tries again.
+			// The dead letter stays in toMove, and is retried after the backoff.
 			failure = m.Err
 			continue
 		}
 		s.toMove.Delete(m.Seq)
 		d.requeueResult(pending.request, m.Seq, m.Err)
 		if m.Err != nil {
-			// The operator gets the error, so the move is not repeated.
+			// The operator gets the error, so the move is not retried.
 			d.dispatcher.release(c, c.find(m.Seq))
 			continue
 		}
-		// The dead-letter queue has had room, so a failure of the next message starts with the shortest backoff again.
+		// The destination had room for this message, so the next failure starts with the shortest backoff again.
 		s.backoff = 0
 		if !m.Discarded {
 			d.metrics.DeadLetters.WithLabelValues(m.Cause.String()).Inc()
 		}
-		// The message stays withheld until the next batch drops it here.
+		// The message stays withheld until the next batch drops it from this backlog.
 		s.toDrop.Set(m.Seq, pendingMove{cause: m.Cause, stored: !m.Discarded})
 		if !s.hasMoved {
 			s.hasMoved = true
@@ -435,7 +447,7 @@ func (d *deadLetters) jobDone(s *moveState, job *move.Job) {
 	s.retryAt = d.epoch.Now().Add(s.backoff)
 }
 
-// isStuck reports whether a subscription has dead letters that it has failed to move.
+// isStuck reports whether a subscription has dead letters whose move has failed.
 func (d *deadLetters) isStuck(sub uint64) bool {
 	s := d.moves[sub]
 	return s != nil && s.lastError != "" && s.toMove.Len() > 0

@@ -15,12 +15,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// requeue is an operator's request to move messages of a subscription back to their origin or to another address. It is
-// answered when each of its messages has either failed to move or has been moved and dropped here.
+// requeue is an operator's request to move messages of a subscription back to their origin or to another address. The request is
+// answered when each message has either failed to move, or has been moved and dropped from this backlog.
 type requeue struct {
 	to       string
 	reply    replyFunc
-	moving   int // messages without a result
+	moving   int // the number of messages whose move has not ended
 	response *pb.RequeueResponse
 }
 
@@ -49,7 +49,7 @@ func (d *deadLetters) requeue(req *pb.RequeueRequest, reply replyFunc) {
 	})
 }
 
-// beginRequeue starts moving the messages that no router may hold.
+// beginRequeue starts moving the given messages, except for messages that a router or a transaction may hold.
 func (d *deadLetters) beginRequeue(r *requeue, sub uint64, messages []message.Message) {
 	c := d.links.openCursor(sub)
 	if c == nil {
@@ -63,7 +63,7 @@ func (d *deadLetters) beginRequeue(r *requeue, sub uint64, messages []message.Me
 		m := &messages[i]
 		e := c.find(m.Seq)
 		isOut := e != nil && e.State != dispatch.Waiting
-		// A consumer or a transaction may have the message, or it was settled after the scan, which ran off the loop.
+		// A consumer or a transaction may have the message, or the message was settled after FindRequeueable ran off the loop.
 		if m.Seq <= inDoubt || isOut || d.machine.IsSettled(sub, m.Seq) || d.dispatcher.locks.has(sub, m.Seq) {
 			r.response.Busy++
 			continue
@@ -76,8 +76,8 @@ func (d *deadLetters) beginRequeue(r *requeue, sub uint64, messages []message.Me
 	}
 }
 
-// skip starts moving a message to its dead-letter address for an operator, even if it is in flight. It calls done when the
-// message has left the backlog, or with the reason why it stays.
+// skip starts dead-lettering a message for an operator, even if the message is in flight. It calls done with nil when the message
+// has left the backlog, or with the reason why the message stays.
 func (d *deadLetters) skip(c *cursor, m *message.Message, done func(error)) {
 	r := &requeue{moving: 1, response: new(pb.RequeueResponse)}
 	r.reply = func(_ proto.Message, err error) {
@@ -90,7 +90,7 @@ func (d *deadLetters) skip(c *cursor, m *message.Message, done func(error)) {
 	}
 	d.requeues[r] = struct{}{}
 	e := d.dispatcher.track(c, m)
-	// The skip overrides an outcome that waits for its commit.
+	// The skip overrides an outcome that is not yet committed.
 	ackUncommitted(e)
 	d.beginMove(c, e, pendingMove{cause: model.CauseOperator, request: r})
 }
@@ -99,7 +99,7 @@ func (d *deadLetters) skip(c *cursor, m *message.Message, done func(error)) {
 func (d *deadLetters) moveDropped(sub, seq uint64) {
 	if s := d.moves[sub]; s != nil {
 		s.toDrop.Delete(seq)
-		// A message that is still in toMove was dropped before its move finished, which is a failure for its request.
+		// A message that is still in toMove was dropped before the move finished, so the requeue counts a failure.
 		pending, _ := s.toMove.Delete(seq)
 		d.requeueResult(pending.request, seq, errDropped)
 	}
@@ -119,7 +119,7 @@ func (d *deadLetters) requeueResult(r *requeue, seq uint64, err error) {
 	switch {
 	case r.moving > 0:
 	case r.response.Requeued > 0:
-		// The answer waits for the batch that drops the moved messages, so that the operator no longer finds them here.
+		// Answer only after a batch has dropped the moved messages, so that the operator does not see them in this backlog.
 		d.finished = append(d.finished, r)
 	default:
 		d.finishRequeue(r, nil)
@@ -134,7 +134,7 @@ func (d *deadLetters) applied() {
 	d.proposed = queue.Emptied(d.proposed)
 }
 
-// finishRequeue answers a request, unless it has been answered already.
+// finishRequeue answers r, unless r has already been answered.
 func (d *deadLetters) finishRequeue(r *requeue, err error) {
 	if _, waiting := d.requeues[r]; !waiting {
 		return

@@ -13,13 +13,14 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// dispatcher holds the cursors, steps their cores in turn, and carries out the actions that they return. Package dispatch
-// has the rules.
+// dispatcher holds the cursors, calls Step on their cores in turn, and carries out the actions that the cores return. The rules
+// for which consumer gets which message are in package dispatch.
 //
-// A cursor that may have something to do is in the ready queue. Code that passes an event to a core must call wake.
+// A cursor that may have something to do is in the ready queue. Code that passes an event to a core must call wake, which adds
+// the cursor to that queue.
 //
-// Periodic work visits only the active cursors. A cursor becomes active when it is woken, and stays so until releaseIdle
-// finds it idle. That work only reports and frees memory: no delivery or expiry depends on it.
+// Periodic work visits only the active cursors. wake makes a cursor active, and the cursor stays active until releaseIdle finds
+// it idle. Periodic work only reports state and frees memory, so no delivery or expiry depends on cursor.active.
 type dispatcher struct {
 	*env
 	reads    *readAhead
@@ -32,23 +33,24 @@ type dispatcher struct {
 
 	cursors   map[uint64]*cursor // by subscription
 	active    map[*cursor]struct{}
-	ready     queue.Fair[string, *cursor] // by payer, so that one user's many subscriptions do not stall the others (G15)
-	paused    map[*cursor]struct{}        // paused until a certain time
-	retry     map[*cursor]struct{}        // woken by the next tick, after a failed read or for lack of memory
-	needClock map[*cursor]struct{}        // have a delayed message that is due once any command is applied
+	ready     queue.Fair[string, *cursor] // fair by payer, so that one user's many subscriptions do not stall other users (G15)
+	paused    map[*cursor]struct{}        // cursors whose pause has an end time
+	retry     map[*cursor]struct{}        // cursors for the next tick to wake, after a failed read or for lack of memory
+	needClock map[*cursor]struct{}        // cursors with a delayed message that is due once any command is applied
 	locks     lockTable
 	pool      dispatch.Pool
 
-	appliedTime int64         // of the last command; a copy, because the state machine is locked during Apply
-	work        time.Duration // of this step, apart from sending; an estimate
+	appliedTime int64         // the last command's time; a copy, because the state machine is locked during Apply
+	work        time.Duration // the estimated time that this step has taken, excluding sends
 	described   dispatch.Message
 	scratch     rpc.Deliver
 
-	evicted   bool                        // the last batch has stopped a cursor, which has not been served since
-	disposals queue.Ring[pendingDisposal] // for the next batch to drop or move
+	evicted   bool                        // an eviction in the last batch stopped a cursor, which has not been served since
+	disposals queue.Ring[pendingDisposal] // messages for the next batch to drop or move
 }
 
-// pendingDisposal is a message that a core has withheld because it has expired or failed too often.
+// pendingDisposal is a message that has expired or failed too often. The core withholds the message until a batch drops or moves
+// it.
 type pendingDisposal struct {
 	cursor *cursor
 	seq    uint64
@@ -67,13 +69,13 @@ func newDispatcher(e *env, notifier *statusNotifier) *dispatcher {
 	return d
 }
 
-// find returns a subscription's cursor, or nil if none has been opened in this epoch.
+// find returns a subscription's cursor, or nil if the cursor has not been opened in this epoch.
 func (d *dispatcher) find(sub uint64) *cursor { return d.cursors[sub] }
 
 // isLive reports whether c's subscription still exists.
 func (d *dispatcher) isLive(c *cursor) bool { return d.cursors[c.sub] == c }
 
-// coreOf returns a cursor's core, after telling it the time and the other conditions.
+// coreOf returns a cursor's core, after updating the core's time and other dispatch.Conditions.
 func (d *dispatcher) coreOf(c *cursor) *dispatch.Cursor {
 	c.core.Set(dispatch.Conditions{
 		Now: d.cfg.Raft.Now(), Applied: d.appliedTime, Mark: c.sendLimit(c.highWaterMark),
@@ -82,8 +84,9 @@ func (d *dispatcher) coreOf(c *cursor) *dispatch.Cursor {
 	return c.core
 }
 
-// sendLimit returns the highest seq that may be sent now. That is the given mark, except that the newest message waits
-// for drops that are about to be committed. Other messages do not wait for those, but one has to carry their gap report (G6).
+// sendLimit returns the highest seq that may be sent now, which is normally mark. While drops are about to be committed, the
+// newest message of the backlog is held back, so that a delivery remains to carry the gap report (G6). Older messages do not wait
+// for the drops.
 func (c *cursor) sendLimit(mark uint64) uint64 {
 	if c.pendingDisposals > 0 || c.dropping {
 		return min(mark, max(min(c.feed.head, c.end), 1)-1)
@@ -91,7 +94,7 @@ func (c *cursor) sendLimit(mark uint64) uint64 {
 	return mark
 }
 
-// takeDisposal removes the oldest dead message from the queue.
+// takeDisposal removes and returns the oldest pending disposal.
 func (d *dispatcher) takeDisposal() pendingDisposal {
 	disposal := d.disposals.Pop()
 	disposal.cursor.pendingDisposals--
@@ -116,7 +119,7 @@ func (d *dispatcher) markActive(c *cursor) {
 	}
 }
 
-// changed wakes a cursor whose state has changed, and schedules a status update for its subscribers.
+// changed wakes a cursor whose state has changed, and schedules a status update for the subscribers.
 func (d *dispatcher) changed(c *cursor) {
 	d.notifier.markDirty(c.feed)
 	d.wake(c)
@@ -124,7 +127,7 @@ func (d *dispatcher) changed(c *cursor) {
 
 func (d *dispatcher) retryLater(c *cursor) { d.retry[c] = struct{}{} }
 
-// tick wakes the cursors whose pause has ended, and those that retry.
+// tick wakes the cursors whose pause has ended and the cursors in d.retry, and then sheds memory if necessary.
 func (d *dispatcher) tick() {
 	for c := range d.paused {
 		if inspect.PauseEnd(d.cfg.Raft, c.status) == 0 || !d.isLive(c) {
@@ -139,21 +142,21 @@ func (d *dispatcher) tick() {
 	d.shed()
 }
 
-// charge charges the DispatchBudget for what a cursor holds now, which decides whether it may grow.
+// charge charges the DispatchBudget for the memory that c currently holds. The budget then decides whether c may grow.
 func (d *dispatcher) charge(c *cursor) {
 	d.cfg.DispatchBudget.Update(&c.charge, c.payer, c.core.Bytes()+c.backlog.finder.Bytes())
 	if finder := c.backlog.finder; !c.charge.MayOvertake && finder.Bytes() > 0 {
-		// Without the pause, the same search would take the freed memory again before the scan could use it (G14).
+		// Pause the finder, or the same search would take the freed memory again before the scan could use that memory (G14).
 		finder.Release()
 		finder.Pause(d.epoch.Now())
 		d.cfg.DispatchBudget.Update(&c.charge, c.payer, c.core.Bytes())
 	}
 }
 
-// maxShedMessages bounds the messages that one tick looks at to shed them, and so its time to a few milliseconds.
+// maxShedMessages bounds the messages that shed examines in one tick, which limits shed to a few milliseconds.
 const maxShedMessages = 16 << 10
 
-// shed takes memory from the large cursors while the DispatchBudget is tight, so that all keep their shares.
+// shed discards entries of the large cursors while the DispatchBudget is nearly full, so that every cursor can get its share.
 func (d *dispatcher) shed() {
 	budget := d.cfg.DispatchBudget
 	left := maxShedMessages
@@ -168,7 +171,7 @@ func (d *dispatcher) shed() {
 		entries := c.core.Len()
 		left -= d.coreOf(c).Shed(excess, left)
 		if c.core.Len() < entries {
-			// The scan has to return to the shed messages, so the messages that were read ahead are of no use.
+			// The scan has to return to the shed messages, so the read-ahead buffers are useless.
 			d.reads.discard(c)
 			d.charge(c)
 			d.wake(c)
@@ -185,7 +188,7 @@ func (d *dispatcher) needsBatch() bool {
 func (d *dispatcher) setCredit(s *session, m *pb.Credit) {
 	l := s.links.byKey[linkKey{m.Sub, m.Gen}]
 	if l == nil || l.implicit {
-		return // the link has ended, and the client is about to learn that
+		return // the link has ended, and the client is about to be notified
 	}
 	l.creditLimit = m.Limit
 	l.deferred = m.Deferred
@@ -195,14 +198,14 @@ func (d *dispatcher) setCredit(s *session, m *pb.Credit) {
 	}
 }
 
-// passCredit tells the core the credit of an attached link.
+// passCredit passes the remaining credit of an attached link to the core.
 func (d *dispatcher) passCredit(l *link) {
 	d.coreOf(l.cursor).SetCredit(l.member.consumer, l.creditLimit-min(l.sent, l.creditLimit), l.drain)
 	l.member.consumer.SetDeferredCredit(l.deferred)
 	d.wake(l.cursor)
 }
 
-// raiseWindow raises a session's delivery window and wakes the links that waited for it, in order.
+// raiseWindow raises a session's delivery window, and wakes the stalled links in order.
 func (d *dispatcher) raiseWindow(s *session, m *pb.DeliveryWindow) {
 	window := shard.Totals{Messages: m.Deliveries, Bytes: m.Bytes}
 	if s.links.window.Covers(window) {
@@ -233,7 +236,7 @@ func (d *dispatcher) feedGrew(t *feed) {
 	t.dispatch.waiters = queue.Emptied(t.dispatch.waiters)
 }
 
-// waitAtHead makes the next message of c's topic wake c.
+// waitAtHead arranges for c to be woken by the next message in c.feed.
 func (d *dispatcher) waitAtHead(c *cursor) {
 	if c.atHead {
 		return
@@ -246,8 +249,10 @@ func (d *dispatcher) waitAtHead(c *cursor) {
 	t.waiters = append(t.waiters, c)
 }
 
-// A cursor gets one quantum before the next cursor is served, and all cursors together get one step before the loop checks
-// its inbox. So a long replay or search delays neither other consumers nor publishers.
+// The dispatcher time-slices the cursors, so that a long replay or search delays neither other consumers nor publishers. A cursor
+// gets one quantum before the next cursor is served, and all cursors together get one step before the loop checks its inbox. A
+// quantum or step ends at the first bound that is reached. For example, with messages of 4 KiB, a quantum ends after 32 messages
+// (128 KiB), and a step after 16 quanta (2 MiB).
 const (
 	maxQuantumMessages = 64
 	maxQuantumBytes    = 128 << 10
@@ -259,7 +264,7 @@ const (
 	actionWork = 2 * time.Microsecond
 	// recordWork is the estimated time in which a search for urgent messages reads one cached record.
 	recordWork = 200 * time.Nanosecond
-	// visitWork is the estimated time in which a core tells one consumer of a message.
+	// visitWork is the estimated time in which a core notifies one consumer of a message.
 	visitWork = 20 * time.Nanosecond
 )
 
@@ -270,7 +275,7 @@ func (d *dispatcher) run() bool {
 	d.work = 0
 	for !d.ready.IsEmpty() && d.work < maxStepWork && sent.Messages < maxStepMessages && sent.Bytes < maxStepBytes {
 		c := d.ready.Pop()
-		quantum, more := d.serve(c) // while c.ready is set, so that its own reads do not take its buffers
+		quantum, more := d.serve(c) // c.ready stays set, so that makeRoom does not discard the buffers of c
 		d.reads.cancelAdmission(c)
 		sent = sent.Add(quantum)
 		c.ready = more
@@ -284,27 +289,27 @@ func (d *dispatcher) run() bool {
 	return !d.ready.IsEmpty()
 }
 
-// serve steps a cursor for one quantum. more reports that the quantum was used up.
+// serve steps a cursor for one quantum. more reports that the cursor used up the quantum and may have more to send.
 func (d *dispatcher) serve(c *cursor) (sent shard.Totals, more bool) {
 	if !d.isLive(c) {
 		return sent, false
 	}
 	d.charge(c)
 	if c.evicting || c.fenced || c.interruptThrough != 0 {
-		// A command is about to evict messages, seek, or remove a holder and interrupt its deliveries. That
-		// changes which messages may be sent, or their counts. The cursor is woken once the command is applied.
+		// A command is about to evict messages, seek, or remove a holder and interrupt the holder's deliveries. Each of these
+		// changes which messages may be sent, or the delivery counts. The cursor is woken once the command is applied.
 		c.waitsFor = dispatch.WaitCommit
 		return sent, false
 	}
 	if d.lastValues.IsLoading(c.sub) {
-		// Any message may turn out to be superseded.
+		// Until the last-value index is loaded, any message may turn out to be superseded.
 		c.waitsFor = dispatch.WaitRead
 		return sent, false
 	}
 	defer d.charge(c)
 	core := d.coreOf(c)
 	if c.end != noEnd {
-		// The subscription is suspended, and new credit may have left fewer messages that count toward its limit.
+		// The subscription is suspended. New credit exempts more messages from max-messages, which may end the suspension.
 		d.maybeResume(c.sub)
 	}
 	workLimit := d.work + maxQuantumWork
@@ -335,7 +340,7 @@ func (d *dispatcher) act(c *cursor, a *dispatch.Action) {
 	case dispatch.Dispose:
 		d.disposals.Push(pendingDisposal{c, a.Entry.Seq})
 		c.pendingDisposals++
-		d.coreOf(c) // its sendLimit has changed
+		d.coreOf(c) // update the core's conditions, because sendLimit has changed
 	case dispatch.ReadWaiting:
 		d.reads.readWaiting(c, waitingRead{seqs: a.Seqs, wanted: a.Seq})
 	case dispatch.Drained:
@@ -349,26 +354,26 @@ func (d *dispatcher) act(c *cursor, a *dispatch.Action) {
 	}
 }
 
-// await arranges for c to be woken when its wait ends. Credit and outcomes wake it anyway.
+// await arranges for c to be woken when the wait ends. Credit and outcomes always wake the cursor, and need no arrangement.
 func (d *dispatcher) await(c *cursor, a *dispatch.Action) {
 	c.waitsFor = a.Reason
 	switch a.Reason {
 	case dispatch.WaitMessage:
-		// A suspended subscription gets no new messages. cursorPort.Resumed wakes it.
+		// A suspended subscription gets no new messages, so cursorPort.Resumed wakes the cursor instead.
 		if c.end == noEnd {
 			d.waitAtHead(c)
 		}
 	case dispatch.WaitRead:
 		d.reads.requestNew(c)
 	case dispatch.WaitMark:
-		// The core may also be waiting at a lower sendLimit, which ends without a new mark.
+		// The core also reports WaitMark when sendLimit is below the mark. That wait needs no new mark.
 		if e := a.Entry; e.Seq > c.markOf(e.Priority) {
 			d.marks.request(c, e.Priority, e.Seq)
 		}
 	case dispatch.WaitMemory, dispatch.WaitFind:
-		d.retryLater(c) // other cursors may make room, and the wait for a search also ends by time
+		d.retryLater(c) // other cursors may free memory, and the wait for a search can time out
 	case dispatch.WaitResume:
-		// A pause with a duration ends without a command, so tick has to watch it.
+		// A pause with a duration ends without a command, so tick has to poll for the end.
 		if c.status.Paused != rpc.UntilResumed {
 			d.paused[c] = struct{}{}
 		}
@@ -381,7 +386,7 @@ func (d *dispatcher) await(c *cursor, a *dispatch.Action) {
 	}
 }
 
-// deliver sends a message, and returns what it takes of the session's window.
+// deliver sends a message on l, and returns how much of the session's window the delivery uses.
 func (d *dispatcher) deliver(c *cursor, l *link, e *dispatch.Entry) shard.Totals {
 	m := c.backlog.message(e.Seq)
 	c.maxSent = max(c.maxSent, m.Seq)
@@ -398,20 +403,21 @@ func (d *dispatcher) deliver(c *cursor, l *link, e *dispatch.Entry) shard.Totals
 		out.Interrupted = d.machine.Interruptions(c.sub, m.Seq, e.Priority)
 	}
 	if m.Copy != nil {
-		// The original may have been processed (G4). JMS recognizes that only by the delivery-count.
+		// m is a redelivered copy, whose original may have been processed (G4). JMS detects that only by the delivery-count.
 		out.Redelivered = true
 		out.Interrupted++
 	}
 	if c.forwards {
 		out.Stamp = new(d.machine.Stamp(c.sub))
 		out.Stamp.Number = m.After.Messages
-		out.Stamp.Link = l.gen // the machine may have applied the attach of its successor
+		out.Stamp.Link = l.gen // the state machine may already have applied the attach of a newer link
 		out.Stamp.Size = uint64(len(m.Payload)) + m.TailSize
 		out.Stamp.Checksum = m.Checksum()
 		out.Stamp.Unsettled = uint64(c.core.Unsettled())
 	}
 	if c.expiryChecked {
-		// The limiter has checked the oldest message that was not in flight. That may now be another one.
+		// The limiter has checked the oldest message that was not in flight. After this delivery, that may be a different
+		// message.
 		c.expiryChecked = false
 		d.machine.Expiries.FrontMoved(c.sub)
 	}
@@ -429,13 +435,14 @@ func (d *dispatcher) deliver(c *cursor, l *link, e *dispatch.Entry) shard.Totals
 	return size
 }
 
-// returned must be called for a delivery that comes back from its consumer.
+// returned must be called when a delivery returns from the consumer to the backlog.
 func (d *dispatcher) returned(c *cursor, e *dispatch.Entry) {
 	c.gaps.Returned(&e.GapTicket)
 	d.recheckExpiry(c, e)
 }
 
-// recheckExpiry schedules a check for a message that is no longer in flight, because the expiry scan skips those that are.
+// recheckExpiry schedules an expiry check for a message that is no longer in flight, because the expiry scan skips messages in
+// flight.
 func (d *dispatcher) recheckExpiry(c *cursor, e *dispatch.Entry) {
 	if e.Expiry() != (shard.Expiry{}) {
 		d.machine.Expiries.FrontMoved(c.sub)

@@ -14,7 +14,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// env is what all components of one epoch share. Its fields never change.
+// env holds the dependencies that all components of an epoch share. The fields never change.
 type env struct {
 	cfg      *Config
 	log      *slog.Logger
@@ -25,22 +25,23 @@ type env struct {
 	refusing *atomic.Value // Leader.refusing
 	epoch    *loop.Epoch
 
-	// searcher runs the searches for urgent messages. They take far longer than a read, and reads hold the shard's read
-	// memory while they wait. So reads that waited behind searches would stall every backlog, whoever's turn it was (G15).
+	// searcher runs the searches for urgent messages, separately from reader. A search takes far longer than a read, and a queued
+	// read holds some of the shard's read memory. So reads that were queued behind searches would stall the backlogs of all
+	// users, in spite of fair queuing (G15).
 	searcher *message.Reader
 
-	// inheritedSeq is the shard's last seq when the epoch began. No earlier leader has dispatched a message above it.
+	// inheritedSeq is the shard's last seq when the epoch began. No earlier leader has dispatched a message with a higher seq.
 	inheritedSeq uint64
-	// inheritedTime is the Raft group's time when the epoch began. No earlier leader has dispatched a message that was
-	// delayed beyond it.
+	// inheritedTime is the Raft group's time when the epoch began. No earlier leader has dispatched a message with a later
+	// delivery time.
 	inheritedTime int64
 }
 
 // verifyTimeout bounds how long a read waits for a quorum.
 const verifyTimeout = 3 * time.Second
 
-// readVerified runs read off the loop, after a quorum has confirmed the leadership, so that a deposed leader returns no
-// stale data. read must reply unless it returns an error.
+// readVerified runs read off the loop, after a quorum has confirmed the leadership, so that a deposed leader returns no stale
+// data. read must either call reply or return an error.
 func (e *env) readVerified(reply replyFunc, read func() error) {
 	e.epoch.Go(func() {
 		ctx, cancel := context.WithTimeout(e.epoch.Context(), verifyTimeout)

@@ -9,15 +9,16 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// feed is the leader's record of a topic that has had a publish or a link in this epoch.
+// feed is the leader's in-memory state for a shard.Feed, which is the stored messages of one view (address and selector). The
+// state exists once the feed has had a publish or a link in this epoch.
 type feed struct {
 	id     uint64
 	view   shard.View
-	head   uint64 // the seq of its last applied message
+	head   uint64 // the seq of the last applied message
 	recent message.Recent
-	cache  *message.Cache // that recent is a part of
+	cache  *message.Cache // the shard's cache, of which recent is a part
 
-	dispatch feedDispatch // owned by dispatch
+	dispatch feedDispatch // owned by dispatcher
 }
 
 // deliveredAddress returns the address that a delivery of m reports, or "" if the subscriber knows where m was published.
@@ -30,8 +31,8 @@ func (t *feed) deliveredAddress(m *message.Message) string {
 	return address
 }
 
-// feedTable holds the topics and the cache of their recent messages. A topic's record is created before the first
-// message of the epoch is stored in it, so its head and its cache miss no message.
+// feedTable holds the feeds and the cache of recent messages. A feed is opened before the epoch's first message is stored in the
+// feed, so feed.head and feed.recent miss no message.
 type feedTable struct {
 	*env
 	byID  map[uint64]*feed
@@ -42,7 +43,7 @@ func newFeedTable(e *env) *feedTable {
 	return &feedTable{env: e, byID: map[uint64]*feed{}, cache: message.NewCache(e.cfg.CacheBytes)}
 }
 
-// open returns a topic's record, creating it from the state machine if necessary. It returns nil if the topic does not
+// open returns the feed with the given ID, loading it from the state machine if necessary. The result is nil if the feed does not
 // exist.
 func (tt *feedTable) open(id uint64) *feed {
 	if t := tt.byID[id]; t != nil {
@@ -57,8 +58,8 @@ func (tt *feedTable) open(id uint64) *feed {
 	return t
 }
 
-// applied follows the topics that a command has extended backward. The cache may still have messages that were trimmed
-// there, which have not come back or have other totals now.
+// applied invalidates the cache for the ranges that a command has prepended to feeds. The cache may still hold messages that were
+// trimmed from such a range, and that were either not restored or restored with different totals.
 func (tt *feedTable) applied(cmd *shard.Command) {
 	for _, op := range cmd.Prepend {
 		if recent := tt.recent(op.Feed); recent != nil {
@@ -69,7 +70,7 @@ func (tt *feedTable) applied(cmd *shard.Command) {
 
 func (tt *feedTable) remove(id uint64) { delete(tt.byID, id) }
 
-// recent returns a topic's cached messages, or nil if it has no record.
+// recent returns a feed's cached messages, or nil if the feed is not open.
 func (tt *feedTable) recent(id uint64) *message.Recent {
 	if t := tt.byID[id]; t != nil {
 		return &t.recent

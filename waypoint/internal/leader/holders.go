@@ -12,22 +12,27 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// holderTracker tracks the routers that may hold deliveries of shared cursors.
+// holderTracker tracks the holders of shared cursors. A holder is a router that may have unsettled deliveries.
 //
-// The state machine records routers, not links, so that links can come and go without a command. A router is committed
-// as a holder before it gets its first delivery, and only the router knows which of its links has which message. After
-// a leader change or the loss of a session, a message that may be with a router goes to no other router until that
-// router has reattached its links and sent ReattachDone, or is known to be dead because it has restarted or lost its
-// lease.
+// The state machine records routers, not links, so that links can attach and detach without a command. A router is committed as a
+// holder before the router's first delivery, and only the router knows which link has which message. After a leader change or the
+// loss of a session, a message that a holder may have goes to no other router until either
+//
+//   - the holder is reconciled: the router has reattached its links and sent ReattachDone; or
+//   - the holder is known to be dead: the router has restarted or lost its lease.
+//
+// For example, a new leader inherits the holders A and B, and messages up to seq 900 may have been sent. A reattaches and reports
+// that it holds message 850, but B stays absent. The leader can send 901 at once, unless 901 is in a message group. The unsettled
+// messages up to 900, other than 850, wait until B reattaches or is known to be dead.
 type holderTracker struct {
 	*env
 	sessions   *peer.Table
 	dispatcher *dispatcher
 
-	awaiting   map[*cursor]struct{} // have a holder that is not reconciled
-	hasUnused  map[*cursor]struct{} // have a holder without links
-	reattached []*session           // have sent ReattachDone since the last batch
-	leaving    []leavingHolder      // for the next batch
+	awaiting   map[*cursor]struct{} // cursors with a holder that is not reconciled
+	hasUnused  map[*cursor]struct{} // cursors with a holder that has no links
+	reattached []*session           // sessions that have sent ReattachDone since the last batch
+	leaving    []leavingHolder      // holders for the next batch to remove from the state machine
 	querying   bool                 // queryDeadRouters is running
 
 	proposedLeaves []*cursor
@@ -36,11 +41,11 @@ type holderTracker struct {
 // holder is a router that may hold deliveries of one shared cursor.
 type holder struct {
 	peer.RouterID
-	joined      bool // it is in the state machine
-	inherited   bool // it was a holder under the previous leader
-	joining     bool // the batch adds it to the state machine
-	reconciled  bool // every delivery that it holds is known to the cursor
-	loading     int  // its links that are not yet attached
+	joined      bool // the state machine lists the router as a holder
+	inherited   bool // the router was a holder under the previous leader
+	joining     bool // the batch adds the router to the state machine
+	reconciled  bool // the cursor knows every delivery that the router holds
+	loading     int  // the number of the router's links that are still attaching
 	members     int
 	unusedSince time.Time // when members became 0
 }
@@ -65,7 +70,7 @@ func (t *holderTracker) add(c *cursor, holders []shard.Holder) {
 		c.holders[h.RouterID] = h
 	}
 	for _, m := range c.members {
-		// The cursor was exclusive until now, and this is its link.
+		// The cursor has just changed from exclusive to shared, and m is the formerly exclusive consumer.
 		m.holder = c.holders[m.RouterID]
 		m.holder.members++
 		if m.link != nil && m.link.state == linkLoading {
@@ -90,8 +95,8 @@ func (t *holderTracker) isAwaiting(c *cursor) bool {
 	return ok
 }
 
-// beginLoading registers a new link with its router's holder. It reports whether the router is a committed holder
-// already; if not, the batch makes it one.
+// beginLoading registers a new link with the holder for the link's router. It reports whether the router is already a committed
+// holder. If not, the batch adds the router.
 func (t *holderTracker) beginLoading(b *batch.Batch, c *cursor, l *link) (joined bool) {
 	id := l.session.RouterID
 	h := c.holders[id]
@@ -132,8 +137,8 @@ func (t *holderTracker) endLoading(l *link) {
 	}
 }
 
-// memberUnlinked is called when a member has lost its link. If only the session was lost, the member keeps its deliveries
-// and its place until its router reattaches.
+// memberUnlinked is called when a member has lost its link. If only the session was lost, the member keeps its deliveries and
+// position among the consumers until the router reattaches.
 func (t *holderTracker) memberUnlinked(c *cursor, m *member, sessionLost bool) {
 	if sessionLost {
 		m.holder.reconciled = false
@@ -144,7 +149,7 @@ func (t *holderTracker) memberUnlinked(c *cursor, m *member, sessionLost bool) {
 	t.checkUnused(c, m.holder)
 }
 
-// removeUnlinked gives up on the members that h has not reattached, and redelivers what they held.
+// removeUnlinked removes the members that h has not reattached, so that their messages are redelivered.
 func (t *holderTracker) removeUnlinked(c *cursor, h *holder) {
 	for _, m := range c.members {
 		if m.holder == h && m.link == nil {
@@ -160,8 +165,8 @@ func (t *holderTracker) checkUnused(c *cursor, h *holder) {
 	}
 }
 
-// reattachDone handles a router's statement that it has reattached all of its links. It takes effect in
-// processReattached, after the attaches that preceded it.
+// reattachDone handles pb.ReattachDone, by which a router reports that all its links are reattached. The message takes effect in
+// processReattached, after the attaches that preceded the message.
 func (t *holderTracker) reattachDone(s *session) { t.reattached = append(t.reattached, s) }
 
 func (t *holderTracker) processReattached() {
@@ -176,11 +181,11 @@ func (t *holderTracker) processReattached() {
 	t.reattached = queue.Emptied(t.reattached)
 }
 
-// tryReconcile marks a holder as reconciled once all of its links are attached. The deliveries of links that it has not
-// reattached are then redelivered.
+// tryReconcile marks h as reconciled once all links of h are attached. The deliveries of links that h has not reattached are then
+// redelivered.
 func (t *holderTracker) tryReconcile(c *cursor, h *holder) {
 	s := t.sessions.Find(h.Router)
-	// The leader knows all deliveries of a router only when that same process has sent ReattachDone, and each of its
+	// The leader knows all deliveries of a router only when the same incarnation has sent ReattachDone, and each of the router's
 	// links has finished attaching.
 	if h.reconciled || h.loading > 0 || s == nil || s.Incarnation != h.Incarnation || !s.Reattached {
 		return
@@ -203,24 +208,25 @@ func (t *holderTracker) checkAllReconciled(c *cursor) {
 	t.dispatcher.wake(c)
 }
 
-// removeDeadHolder removes a holder that will never reattach, and redelivers what it held.
+// removeDeadHolder removes a holder that will never reattach, so that the holder's messages are redelivered.
 func (t *holderTracker) removeDeadHolder(c *cursor, h *holder) {
 	t.log.Info("router is dead; redelivering its unacknowledged messages",
 		"subscription", c.name, "router", h.Router, "incarnation", h.Incarnation)
-	// A dead router reports no outcomes, so the leader records an attempt for the messages that it may have held (G4).
+	// A dead router reports no outcomes, so the leader records an attempt for each message that the router may have held (G4).
 	t.dispatcher.marks.interrupt(c, h)
 	t.removeUnlinked(c, h)
 	t.leave(c, h)
 	t.checkAllReconciled(c)
 }
 
-// leave removes a holder, and schedules its removal from the state machine.
+// leave removes h from the cursor, and schedules the removal of h from the state machine.
 func (t *holderTracker) leave(c *cursor, h *holder) {
 	delete(c.holders, h.RouterID)
 	t.leaving = append(t.leaving, leavingHolder{c, h})
 }
 
-// collect adds the holders that have left to the batch. The last one to leave lowers the high-water mark, as a detach does.
+// collect adds the removal of the leaving holders to the batch. Removing the last holder lowers the high-water mark, as a detach
+// does.
 func (t *holderTracker) collect(b *batch.Batch) {
 	for _, x := range t.leaving {
 		c, h := x.cursor, x.holder
@@ -277,7 +283,7 @@ func (t *holderTracker) hasUncommittedLeaves() bool {
 	return len(t.leaving) > 0 || len(t.proposedLeaves) > 0
 }
 
-// tick removes unused holders and finds out whether absent ones are dead.
+// tick removes unused holders, and checks whether absent holders are dead.
 func (t *holderTracker) tick() {
 	t.removeUnused(holderLinger)
 	absent := map[peer.RouterID]struct{}{}
@@ -290,7 +296,7 @@ func (t *holderTracker) tick() {
 				// The router has restarted, so the process that held the deliveries is gone.
 				t.removeDeadHolder(c, h)
 			default:
-				// The router may be dead or only cut off from this leader. Meta knows whether it still has its lease.
+				// The router may be dead, or only partitioned from this leader. Meta knows whether the router still has a lease.
 				absent[id] = struct{}{}
 			}
 		}
@@ -327,7 +333,7 @@ func (t *holderTracker) queryDeadRouters(absent map[peer.RouterID]struct{}) {
 
 func (t *holderTracker) routerDied(id peer.RouterID) {
 	if s := t.sessions.Find(id.Router); s != nil && s.Incarnation == id.Incarnation {
-		return // it has reconnected in the meantime
+		return // the router has reconnected in the meantime
 	}
 	for c := range t.awaiting {
 		if h := c.holders[id]; h != nil && !h.reconciled {

@@ -12,8 +12,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// idleQueues reports the queues that have been idle for their expires-after. Meta then makes publishers look the address
-// up again, and asks the shard to delete the cursor if it is still idle.
+// idleQueues finds the queues that have been idle for longer than their expires-after limit allows, and reports them to meta.
+// Meta then makes publishers look the address up again, and asks the shard to delete the cursor if the queue is still idle.
 type idleQueues struct {
 	*env
 	links *linkManager
@@ -21,14 +21,14 @@ type idleQueues struct {
 	changes    shard.ChangeReader
 	idle       map[uint64]idleQueue // by subscription
 	held       []uint64             // empty queues that have holders; see openHeld
-	nextExpiry time.Time            // no queue in idle expires earlier; zero if none does
+	nextExpiry time.Time            // no queue in idle expires earlier; zero if no queue expires
 	nextScan   time.Time
 }
 
 // idleQueue is a queue without backlog or holders.
 type idleQueue struct {
-	since        time.Time     // measured within this epoch
-	head         uint64        // of its topic; a change means that messages were published and consumed between two scans
+	since        time.Time     // when the queue became idle, as observed in this epoch
+	head         uint64        // the feed's head; a change means that messages were published and consumed between two scans
 	expiresAfter time.Duration // 0 for never
 }
 
@@ -78,7 +78,7 @@ func (iq *idleQueues) scanChanged(now time.Time) {
 	})
 }
 
-// schedule lowers nextExpiry to the time at which q expires, if it does.
+// schedule lowers nextExpiry to the time at which q expires, if q has an expiry.
 func (iq *idleQueues) schedule(q idleQueue) {
 	at := q.since.Add(q.expiresAfter)
 	isFirst := iq.nextExpiry.IsZero() || at.Before(iq.nextExpiry)
@@ -87,7 +87,8 @@ func (iq *idleQueues) schedule(q idleQueue) {
 	}
 }
 
-// expired returns the queues whose time is over. It returns them again until they are deleted or used.
+// expired returns the queues that have been idle for too long. Each call returns a queue again, until the queue is deleted or
+// used.
 func (iq *idleQueues) expired(now time.Time) (subs []uint64) {
 	if iq.nextExpiry.IsZero() || now.Before(iq.nextExpiry) {
 		return nil
@@ -104,7 +105,8 @@ func (iq *idleQueues) expired(now time.Time) (subs []uint64) {
 	return subs
 }
 
-// isPaused reports whether an operator has paused a queue. If it expired, its next use would create it without the pause.
+// isPaused reports whether an operator has paused a queue. A paused queue must not expire, because the next use would recreate
+// the queue without the pause.
 func (iq *idleQueues) isPaused(sub uint64) bool {
 	cur, _ := iq.machine.Cursor(sub)
 	return inspect.PauseEnd(iq.cfg.Raft, cur.Status) != 0
@@ -112,10 +114,10 @@ func (iq *idleQueues) isPaused(sub uint64) bool {
 
 func (iq *idleQueues) remove(sub uint64) { delete(iq.idle, sub) }
 
-// openHeld opens the empty queues that have holders. A holder from an earlier leader may have no link any more. Only an
-// open cursor finds that out, and removes it.
+// openHeld opens the cursors of the empty queues that have holders. A holder from an earlier leader may no longer have a link,
+// and holderTracker removes such a holder only from an open cursor.
 //
-// No command may be in flight, or a cursor could start from a state that already includes it.
+// No command may be in flight, or a cursor could start from a state that already includes the command.
 func (iq *idleQueues) openHeld() {
 	for _, sub := range iq.held {
 		iq.links.openCursor(sub)

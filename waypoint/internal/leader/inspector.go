@@ -68,8 +68,8 @@ func (in *inspector) stats(req *pb.StatsRequest, reply replyFunc) {
 	if len(subs) == 0 {
 		subs = in.machine.Subs()
 	}
-	// The dispatch state belongs to the loop, so it is read here. The remainder may need the disk, and is read off the
-	// loop.
+	// The dispatch state belongs to the loop, so read that state here. The other statistics may need the disk, and are read off
+	// the loop.
 	stats := make([]*pb.CursorStats, len(subs))
 	volume := in.cfg.Volume()
 	for i, sub := range subs {
@@ -158,8 +158,8 @@ func (in *inspector) find(req *pb.FindRequest, reply replyFunc) {
 	})
 }
 
-// addMessageStates fills in where each peeked message is. The subscription may have no open cursor in this epoch. Then
-// c is nil, and so is every e.
+// addMessageStates fills in the dispatch state of each peeked message. If the subscription's cursor is not open in this epoch, c
+// is nil, and so is every e.
 func (in *inspector) addMessageStates(sub uint64, messages ...*pb.PeekedMessage) {
 	c := in.dispatcher.find(sub)
 	cur, _ := in.machine.Cursor(sub)
@@ -167,7 +167,7 @@ func (in *inspector) addMessageStates(sub uint64, messages ...*pb.PeekedMessage)
 	for _, m := range messages {
 		switch e := c.find(m.Seq); {
 		case m.State != "":
-			// It is not in the backlog, or its delivery time is still to come.
+			// The state is already known: the message is not in the backlog, or is not yet due.
 		case in.dispatcher.locks.has(sub, m.Seq):
 			m.State = rpc.MessageLocked
 		case e != nil && e.Consumer() != nil:
@@ -181,7 +181,7 @@ func (in *inspector) addMessageStates(sub uint64, messages ...*pb.PeekedMessage)
 		case e != nil && e.RetryAt > in.cfg.Raft.Now():
 			m.State = rpc.MessageDelayed
 		case m.Seq <= inDoubt:
-			// An earlier leader may have delivered it to a router that has not reattached.
+			// An earlier leader may have delivered the message to a router that has not reattached.
 			m.State = rpc.MessageInDoubt
 		default:
 			m.State = rpc.MessageWaiting
@@ -189,8 +189,8 @@ func (in *inspector) addMessageStates(sub uint64, messages ...*pb.PeekedMessage)
 	}
 }
 
-// dryRunLimits handles pb.DryRunLimitsRequest: it reports what the proposed limits would drop. It stops after loop.MaxScan, and
-// the caller asks again for the remaining subscriptions.
+// dryRunLimits handles pb.DryRunLimitsRequest, which asks what the proposed limits would drop. dryRunLimits stops after
+// loop.MaxScan, and the caller asks again for the remaining subscriptions.
 func (in *inspector) dryRunLimits(req *pb.DryRunLimitsRequest, reply replyFunc) {
 	response := new(pb.DryRunLimitsResponse)
 	budget := batch.NewScanBudget(in.cfg.Clock, in.cfg.CommandBytes)
@@ -211,7 +211,7 @@ func (in *inspector) dryRunLimits(req *pb.DryRunLimitsRequest, reply replyFunc) 
 	reply(response, nil)
 }
 
-// dryRunDrop handles pb.DryRunDropRequest: it reports what an operator's request would drop.
+// dryRunDrop handles pb.DryRunDropRequest, which asks what an operator's request would drop.
 func (in *inspector) dryRunDrop(req *pb.DropMessagesRequest, reply replyFunc) {
 	cur, ok := in.machine.Cursor(req.Sub)
 	if !ok {
@@ -247,8 +247,8 @@ func (in *inspector) dryRunDrop(req *pb.DropMessagesRequest, reply replyFunc) {
 	reply(response, nil)
 }
 
-// stalls returns the state of a backlog that is at a limit, followed by the reasons why the subscription gets no
-// messages, the most specific first. It returns none if the backlog has room, and messages flow or are about to.
+// stalls returns the state of a backlog that is at a limit, followed by the reasons why the subscription gets no messages, the
+// most specific first. The result is empty if the backlog has room, and messages flow or are about to flow.
 func (in *inspector) stalls(cur *shard.Cursor) (stalls []*pb.Stall) {
 	c := in.dispatcher.find(cur.Sub)
 	unmatched := in.ingest.Unmatched(cur.Feed)
@@ -259,13 +259,13 @@ func (in *inspector) stalls(cur *shard.Cursor) (stalls []*pb.Stall) {
 	}
 	stalls = append(stalls, in.dispatcher.stalls(c, cur.Backlog.Messages, in.holders.isAwaiting(c))...)
 	if i := slices.IndexFunc(stalls, func(s *pb.Stall) bool { return s.Reason == rpc.StallTooLarge }); i > 0 {
-		// It also explains why the last link has gone away without these messages.
+		// Move StallTooLarge to the front, because it also explains why the last link detached without these messages.
 		tooLarge := stalls[i]
 		stalls = slices.Insert(slices.Delete(stalls, i, i+1), 0, tooLarge)
 	}
 	if s, ok := in.transactions.Stall(cur.Sub); ok {
 		stalls = slices.DeleteFunc(stalls, func(other *pb.Stall) bool {
-			return other.Reason == rpc.StallUnacked && other.Count <= s.Count // the consumer has acknowledged them
+			return other.Reason == rpc.StallUnacked && other.Count <= s.Count // the consumer has acknowledged the locked messages
 		})
 		stalls = slices.Insert(stalls, 0, s)
 	}
@@ -282,9 +282,9 @@ func (in *inspector) stalls(cur *shard.Cursor) (stalls []*pb.Stall) {
 	return append(limitStalls, stalls...)
 }
 
-// publishStalls gives the metrics the stalls that a scrape cannot derive from the state machine.
+// publishStalls updates the metrics with the stalls that a scrape cannot derive from the state machine.
 func (in *inspector) publishStalls() {
-	// A new message does not wake a cursor that has no credit or is paused, but it does stall it.
+	// A new message stalls a cursor that is paused or has no credit, but does not wake the cursor. Mark such cursors as active.
 	for _, sub := range in.machine.Changed(&in.diagnosisChanges) {
 		if c := in.dispatcher.find(sub); c.hasDiagnosis() && !in.dispatcher.isIdle(c) {
 			in.dispatcher.markActive(c)
@@ -306,7 +306,7 @@ func (in *inspector) publishStalls() {
 // browse handles pb.BrowseRequest.
 func (in *inspector) browse(req *pb.BrowseRequest, reply replyFunc) {
 	cur, ok := in.machine.Cursor(req.Sub)
-	if !ok || cur.Owner != model.QueueOwner || cur.Address != req.Address { // the address is what was authorized
+	if !ok || cur.Owner != model.QueueOwner || cur.Address != req.Address { // only req.Address was authorized, not req.Sub
 		reply(nil, errNoCursor(req.Sub))
 		return
 	}

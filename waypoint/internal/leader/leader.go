@@ -29,7 +29,8 @@ type Leader struct {
 	closeOnce sync.Once
 }
 
-// New starts the leader of a replica. It is idle until Lead reports that the replica leads. Close stops it.
+// New starts the Leader of a replica, or returns the error of Config.Validate. The Leader is idle until Lead reports that the
+// replica leads. The caller must call Close.
 func New(cfg Config) (*Leader, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -59,7 +60,7 @@ func (l *Leader) begin(epoch *loop.Epoch) loop.State {
 	})
 }
 
-// Lead reports a change of leadership; pass it to raft.Group.Watch. It never blocks.
+// Lead reports a change of leadership, and never blocks. Pass Lead to raft.Group.Watch.
 func (l *Leader) Lead(leadership raft.Leadership) { l.loop.Lead(leadership) }
 
 // NamedSubscription identifies a subscription in a warning.
@@ -68,8 +69,8 @@ type NamedSubscription struct {
 	Name string
 }
 
-// Dropping returns the subscriptions that have dropped messages at a limit within inspect.DropPeriod, and
-// those that are suspended instead. It reads the state machine, so it includes the drops under earlier leaders.
+// Dropping returns the subscriptions that have dropped messages at a limit within inspect.DropPeriod, and the subscriptions that
+// are suspended instead. The result comes from the state machine, and so includes the drops under earlier leaders.
 func (l *Leader) Dropping() (recent, suspended []NamedSubscription) {
 	for _, drop := range l.cfg.Machine.LimitDropTimes() {
 		isRecent := clustertime.Age(l.cfg.Raft, drop.At) < inspect.DropPeriod.Milliseconds()
@@ -91,7 +92,8 @@ func (l *Leader) Dropping() (recent, suspended []NamedSubscription) {
 // Rejecting returns the subscriptions that reject publishes at a limit. It visits all subscriptions.
 func (l *Leader) Rejecting() (subs []NamedSubscription) {
 	refusing, _ := l.refusing.Load().(map[uint64]bool)
-	// An empty backlog rejects only what exceeds its limits alone, such as a large transaction. refusing lists those backlogs.
+	// An empty backlog rejects only a publish that alone exceeds the limits, such as a large transaction. refusing lists the
+	// backlogs that have done so.
 	canSkipIfEmpty := func(sub uint64, _ bool) bool { return !refusing[sub] }
 	for cur := range l.cfg.Machine.CursorsExcept(canSkipIfEmpty) {
 		if inspect.IsRejecting(&cur, refusing[cur.Sub]) {
@@ -108,11 +110,12 @@ func (l *Leader) OmittedBacklogs() int { return l.metrics.OmittedBacklogs() }
 // for messages, credit or memory does not count. Busy never blocks.
 func (l *Leader) Busy() time.Duration { return max(l.loop.Busy(), l.reader.Busy(), l.searcher.Busy()) }
 
-// ReleaseHolders commits that the routers whose links have all detached hold no deliveries. It returns when that is
-// committed, when the replica does not lead, or when ctx is done.
+// ReleaseHolders commits the removal of the holders whose links have all detached, without waiting for holderLinger. It returns
+// when the removal is committed, when the replica does not lead, or when ctx is done.
 //
-// Call it before a planned stop. The node's own router stops too, so the next leader could not ask it. That leader would
-// withhold all messages that the router might have had, and later deliver them out of order and flagged as redelivered.
+// Call ReleaseHolders before a planned stop. The node's own router stops too, and so cannot report its deliveries to the next
+// leader. If the router were still a holder, that leader would withhold all messages that the router might have had, and later
+// deliver them out of order and flagged as redelivered.
 func (l *Leader) ReleaseHolders(ctx context.Context) {
 	const pollInterval = 5 * time.Millisecond
 	for {

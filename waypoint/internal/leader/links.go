@@ -16,10 +16,10 @@ import (
 
 // linkManager attaches and detaches links.
 //
-// An exclusive subscription has one link, identified by a generation that meta assigns; a higher generation takes over
-// once it is committed. A shared subscription has any number of links; see holderTracker. In both cases a link that
-// reattaches after a leader change or a lost session reports the deliveries that it holds, and gets no new ones until
-// they are reconciled with the cursor (reconcile.go).
+// An exclusive subscription has one link, identified by a generation that meta assigns. A link with a higher generation takes
+// over once that generation is committed. A shared subscription has any number of links; see holderTracker. In both cases, a link
+// that reattaches after a leader change or a lost session reports its unsettled deliveries, and gets no new deliveries until the
+// report is reconciled with the cursor (reconcile.go).
 type linkManager struct {
 	*env
 	feeds      *feedTable
@@ -29,23 +29,23 @@ type linkManager struct {
 	holders    *holderTracker
 	outcomes   *outcomeQueue
 
-	bound     int     // links that are bound to a cursor
+	bound     int     // the number of links that are bound to a cursor
 	pending   []*link // in linkPending, for the next batch
 	detaching []*link // in linkDetaching, for the next batch
 
 	proposedAttaches []*link // parallel to the command's Attach
-	proposedJoins    []*link // wait for their router's JoinShared
+	proposedJoins    []*link // links that wait for the JoinShared of their router
 	proposedDetaches []*link
 }
 
 // sessionLinks is the dispatch state of a session.
 type sessionLinks struct {
 	byKey    map[linkKey]*link
-	prefixes map[linkKey]*pb.AttachPrefix // received ahead of their Attach
+	prefixes map[linkKey]*pb.AttachPrefix // received ahead of the link's Attach
 
-	window  shard.Totals // what the session accepts in total; see pb.DeliveryWindow
+	window  shard.Totals // the running totals up to which the router accepts deliveries; see pb.DeliveryWindow
 	sent    shard.Totals
-	stalled []*link // wait for the window to open
+	stalled []*link // links that wait for the window to open
 }
 
 // hasWindow reports whether the session accepts another delivery.
@@ -60,10 +60,10 @@ type linkKey struct{ sub, gen uint64 }
 type linkState uint8
 
 const (
-	linkPending   linkState = iota // waits for a batch, or for its batch to be applied
-	linkLoading                    // the deliveries that it holds are being read
+	linkPending   linkState = iota // waits for the next batch, or for the batch to be applied
+	linkLoading                    // the records of the link's reported deliveries are being read
 	linkAttached                   // gets deliveries
-	linkDetaching                  // waits for its outcomes to be committed
+	linkDetaching                  // waits for the link's outcomes to be committed
 	linkClosed
 )
 
@@ -76,18 +76,18 @@ type link struct {
 	cursor  *cursor // nil in linkPending
 	member  *member // nil in linkPending
 
-	// implicit marks a link that the router did not attach in this session, but for which it has sent outcomes or a
-	// detach: the link ended before the session began. It gets no deliveries.
+	// implicit marks a link that ended before this session began. The router has not attached the link in this session, but has
+	// sent outcomes or a detach for the link. An implicit link gets no deliveries.
 	implicit bool
 
-	selector *selector.Selector // of a queue's consumer; may be nil
+	selector *selector.Selector // the selector of a queue's consumer; may be nil
 
 	creditLimit        uint64 // the total number of deliveries allowed
 	deferred           uint64 // see pb.Credit
 	sent               uint64 // the total number of deliveries sent or drained
-	drain              bool   // as the router has last sent it
+	drain              bool   // the drain flag that the router last sent
 	stalled            bool   // in sessionLinks.stalled
-	lastOutcomeOverdue bool   // as of its latest outcome; only for diagnosis
+	lastOutcomeOverdue bool   // the latest outcome exceeded the ack-timeout; only for diagnosis
 
 	// Used until the link is attached.
 	report        attachReport
@@ -96,7 +96,7 @@ type link struct {
 	earlyDetach   bool
 	loadingFor    *holder
 
-	fetches  []tailFetch // owned by readAhead; the first is in progress
+	fetches  []tailFetch // owned by readAhead; the first fetch is in progress
 	fetching bool        // a chunk is being read or waits for memory
 }
 
@@ -118,7 +118,7 @@ const (
 	textDeleted = "the subscription was removed"
 )
 
-// openCursor returns a subscription's cursor, creating it from the state machine if necessary. It returns nil if the
+// openCursor returns a subscription's cursor, creating the cursor from the state machine if necessary. The result is nil if the
 // subscription does not exist.
 func (lm *linkManager) openCursor(sub uint64) *cursor {
 	if c := lm.dispatcher.find(sub); c != nil {
@@ -150,7 +150,7 @@ func (lm *linkManager) attachPrefix(s *session, m *pb.AttachPrefix) {
 	s.links.prefixes[key] = m
 }
 
-// attach queues a new link. Its generation is checked when the next batch is built.
+// attach queues a new link. collectAttaches checks the link's generation when the next batch is built.
 func (lm *linkManager) attach(s *session, m *pb.Attach) {
 	key := linkKey{m.Sub, m.Gen}
 	if prefix := s.links.prefixes[key]; prefix != nil {
@@ -167,14 +167,14 @@ func (lm *linkManager) attach(s *session, m *pb.Attach) {
 			s.Reset("duplicate attach of a link generation")
 			return
 		}
-		// Outcomes have arrived before this Attach and have created an implicit link. The real link takes them over.
+		// Outcomes arrived before this Attach, and created an implicit link. The real link takes over those outcomes.
 		l.earlyOutcomes = old.earlyOutcomes
 		lm.close(old)
 	}
 	lm.add(l)
 	if m.Selector != "" {
 		var err error
-		if l.selector, err = selector.Parse(m.Selector); err != nil { // the router has a newer syntax
+		if l.selector, err = selector.Parse(m.Selector); err != nil { // the router supports a newer selector syntax
 			lm.refuse(l, amqp.ErrCondInvalidField, err.Error())
 		}
 	}
@@ -185,7 +185,7 @@ func (lm *linkManager) add(l *link) {
 	lm.pending = append(lm.pending, l)
 }
 
-// findOrImplicit returns a session's link, creating an implicit one if the session has not attached it.
+// findOrImplicit returns a session's link, or creates an implicit link if the session has none with that key.
 func (lm *linkManager) findOrImplicit(s *session, key linkKey) *link {
 	l := s.links.byKey[key]
 	if l == nil {
@@ -195,7 +195,7 @@ func (lm *linkManager) findOrImplicit(s *session, key linkKey) *link {
 	return l
 }
 
-// outcome passes outcomes on, or retains them until their link is attached.
+// outcome passes outcomes to the outcomeQueue, or buffers the outcomes until the link is attached.
 func (lm *linkManager) outcome(s *session, m *rpc.Outcome) {
 	switch l := lm.findOrImplicit(s, linkKey{m.Sub, m.Gen}); l.state {
 	case linkPending, linkLoading:
@@ -205,7 +205,7 @@ func (lm *linkManager) outcome(s *session, m *rpc.Outcome) {
 	}
 }
 
-// detach handles a Detach. It is answered when the link's outcomes are committed.
+// detach handles pb.Detach. The router gets the response when the link's outcomes are committed.
 func (lm *linkManager) detach(s *session, m *pb.Detach) {
 	l := lm.findOrImplicit(s, linkKey{m.Sub, m.Gen})
 	l.earlyDetach = true // if the link is not attached yet, activate or refuse handles the detach
@@ -220,12 +220,12 @@ func (lm *linkManager) beginDetach(l *link) {
 	lm.detaching = append(lm.detaching, l)
 }
 
-// collectAttaches admits or refuses the pending links. Those that need a command wait for the batch.
+// collectAttaches admits or refuses the pending links. A link that needs a command is admitted when the batch is applied.
 func (lm *linkManager) collectAttaches(b *batch.Batch) {
 	var postponed []*link
 	for _, l := range lm.pending {
 		if l.state != linkPending || l.session.Closed {
-			continue // it has ended since it was queued
+			continue // the link has ended since it was queued
 		}
 		if err := l.session.CheckAttach(l.sub); err != nil {
 			lm.refuse(l, amqp.ErrCondUnauthorizedAccess, err.Error())
@@ -233,7 +233,8 @@ func (lm *linkManager) collectAttaches(b *batch.Batch) {
 		}
 		s := l.session
 		c := lm.openCursor(l.sub)
-		// The fence refuses the generations that could race with the removal of an unused subscription.
+		// When meta has found the subscription unused, a fence refuses the generations whose attach could race with the removal
+		// of the subscription; see control.checkLinks.
 		isFenced := c != nil && !c.status.Removed && c.status.Fence > 0 && l.gen <= c.status.Fence
 		switch {
 		case isFenced && !l.implicit:
@@ -241,24 +242,25 @@ func (lm *linkManager) collectAttaches(b *batch.Batch) {
 		case c != nil && c.shared:
 			lm.admitShared(b, c, l)
 		case c.exclusiveLink() != nil && c.exclusiveLink().state == linkLoading && l.gen > c.gen:
-			postponed = append(postponed, l) // the previous link's outcomes are valid and are about to be processed
+			postponed = append(postponed, l) // the previous link's outcomes are valid, and must be processed first
 		case c == nil || (c.status.Removed && !l.implicit):
-			// An implicit link gets no deliveries, so it may still commit its outcomes on a removed subscription.
+			// The subscription is gone. An implicit link gets no deliveries, and so may still commit outcomes on a removed
+			// subscription.
 			lm.refuse(l, amqp.ErrCondResourceDeleted, textDeleted)
 		case l.gen == c.gen && c.holder.Router == s.Router && c.holder.Incarnation == s.Incarnation:
-			// The committed link is back after a leader change or a lost session. That needs no command.
+			// The committed link is reattaching after a leader change or a lost session, which needs no command.
 			lm.bindExclusive(c, l)
 		case l.gen == c.gen && c.holder == (shard.Holder{}) && l.implicit:
-			lm.refuse(l, "", "") // its detach is committed already
+			lm.refuse(l, "", "") // the link's detach is already committed
 		case l.gen > c.gen && !l.implicit:
-			// A newer generation takes over once it is committed; see attachApplied.
+			// A newer generation takes over once the Attach is committed; see attachApplied.
 			b.Cmd.Attach = append(b.Cmd.Attach, &shard.Attach{
 				Sub: l.sub, Gen: l.gen, Router: s.Router, Incarnation: s.Incarnation, HighWaterMark: lm.dispatcher.marks.initial(c),
 				Forwarder: l.report.forwarder,
 			})
 			lm.proposedAttaches = append(lm.proposedAttaches, l)
 		default:
-			// The link is not the committed one, and cannot replace it.
+			// The link is neither the committed link nor a valid successor.
 			lm.refuse(l, amqp.ErrCondStolen, textStolen)
 		}
 	}
@@ -266,23 +268,23 @@ func (lm *linkManager) collectAttaches(b *batch.Batch) {
 	lm.holders.processReattached()
 }
 
-// admitShared binds a link to a shared cursor, at once or when its router has been committed as a holder.
+// admitShared binds a link to a shared cursor, either at once or when the link's router has been committed as a holder.
 func (lm *linkManager) admitShared(b *batch.Batch, c *cursor, l *link) {
 	switch {
 	case l.implicit:
-		// The link has ended, and has no report of its deliveries. holderTracker has them redelivered.
+		// The link has ended, and has not reported its deliveries. holderTracker arranges the redelivery.
 		lm.refuse(l, "", "")
 	case c.status.Removed:
 		lm.refuse(l, amqp.ErrCondResourceDeleted, textDeleted)
 	case lm.holders.beginLoading(b, c, l):
 		lm.bind(c, l, l.loadingFor)
 	default:
-		// A new leader waits only for committed holders, so the router must get nothing before it is one.
+		// A new leader waits only for committed holders, so the router must get no delivery before JoinShared is committed.
 		lm.proposedJoins = append(lm.proposedJoins, l)
 	}
 }
 
-// refuse ends a pending link and acknowledges its outcomes without applying them. An implicit link gets no error.
+// refuse ends a pending link, and acknowledges the link's outcomes as ignored. An implicit link gets no error.
 func (lm *linkManager) refuse(l *link, condition amqp.Symbol, description string) {
 	l.ignoreEarlyOutcomes()
 	if len(l.report.unacked) > 0 {
@@ -298,11 +300,11 @@ func (lm *linkManager) refuse(l *link, condition amqp.Symbol, description string
 	lm.close(l)
 }
 
-// interruptRefused records an attempt for the deliveries of a shared link that was refused when it came back, because their
-// outcomes will never count (G4). The next link of an exclusive cursor does that for itself; see collectDepartures.
+// interruptRefused records an attempt for the deliveries of a shared link whose reattach was refused, because the link's outcomes
+// will never count (G4). For an exclusive cursor, the attach of the next link records the attempt; see collectDepartures.
 func (lm *linkManager) interruptRefused(l *link) {
 	cur, _ := lm.machine.Cursor(l.sub)
-	// The router may lack any permission here, so it must not affect a subscription that it has never used.
+	// The router may have no permission at all, and so must not affect a subscription of which it is not a holder.
 	isHolder := slices.ContainsFunc(cur.Holders, func(h shard.Holder) bool { return h.Router == l.session.Router })
 	if !cur.Shared || cur.Status.Removed || !isHolder {
 		return
@@ -321,7 +323,8 @@ func (lm *linkManager) bindExclusive(c *cursor, l *link) {
 	lm.bind(c, l, nil)
 }
 
-// bind connects a link to its member, which an earlier session may have created. h is nil if the cursor is exclusive.
+// bind connects a link to its member, which an earlier session may have created, and starts reconciling the link. h is nil if the
+// cursor is exclusive.
 func (lm *linkManager) bind(c *cursor, l *link, h *holder) {
 	m := c.members[memberKey{l.session.RouterID, l.gen}]
 	if m == nil {
@@ -348,7 +351,7 @@ func (lm *linkManager) activate(l *link, old message.Oldest) {
 	l.report = attachReport{}
 	l.state = linkAttached
 	if !c.shared {
-		// No other link can hold a delivery. A shared cursor has to wait for all of its holders.
+		// No other link can hold a delivery of an exclusive cursor. A shared cursor has to wait for all holders.
 		c.core.Reconciled()
 	}
 	if !l.implicit {
@@ -356,7 +359,7 @@ func (lm *linkManager) activate(l *link, old message.Oldest) {
 		c.core.SetConnected(l.member.consumer, true)
 		lm.dispatcher.passCredit(l)
 	}
-	// The core now knows what the link holds, so the outcomes, the detach and the fetches that waited can follow.
+	// The core knows the link's deliveries at this point, so process the buffered outcomes, detach and fetches.
 	early := l.earlyOutcomes
 	l.earlyOutcomes = nil
 	l.earlyChecked = 0
@@ -370,13 +373,13 @@ func (lm *linkManager) activate(l *link, old message.Oldest) {
 	lm.holders.endLoading(l)
 }
 
-// collectDepartures adds to the batch the links and routers that lose their deliveries: those that another link replaces,
-// those whose subscription is removed, those that have died, and those that detach.
+// collectDepartures adds the operations for links and routers that lose their deliveries: links that are replaced by a newer
+// link, links whose subscription is removed, dead routers, and links that detach.
 func (lm *linkManager) collectDepartures(b *batch.Batch) {
 	marks := lm.dispatcher.marks
 	for _, l := range lm.proposedAttaches {
 		if c := lm.dispatcher.find(l.sub); !c.fenced && c.holder != (shard.Holder{}) {
-			marks.fence(b, c, c.maybeHeld(nil)) // even with nothing to interrupt, the old link must get no more
+			marks.fence(b, c, c.maybeHeld(nil)) // even with nothing to interrupt, the old link must get no more deliveries
 		}
 	}
 	for _, op := range b.Cmd.SetStatus {
@@ -386,7 +389,7 @@ func (lm *linkManager) collectDepartures(b *batch.Batch) {
 			continue
 		}
 		if c := lm.openCursor(op.Sub); c != nil {
-			marks.interruptAll(b, c) // after an undelete, the messages come again
+			marks.interruptAll(b, c) // an undelete would redeliver the messages
 		}
 	}
 	marks.collectInterrupts(b)
@@ -394,24 +397,24 @@ func (lm *linkManager) collectDepartures(b *batch.Batch) {
 	lm.holders.collect(b)
 }
 
-// tryDetach detaches a link, or returns false if some of its outcomes need a later batch.
+// tryDetach detaches a link, or returns false if some of the link's outcomes need a later batch.
 func (lm *linkManager) tryDetach(b *batch.Batch, l *link) bool {
 	switch c := l.cursor; {
 	case l.state != linkDetaching:
-		// It was closed while it waited, so it only has to leave the list.
+		// The link was closed while waiting, and only has to be removed from lm.detaching.
 	case c.shared:
-		// It needs no command of its own, so it has to wait until its outcomes are applied.
+		// A shared link detaches without a command, and so has to wait here until its outcomes are applied.
 		if l.member.consumer.Settling() > 0 {
 			return false
 		}
 		l.session.Send(&pb.Detached{Sub: l.sub, Gen: l.gen})
 		lm.close(l)
 	case c.core.Queued() > 0:
-		// The batch had no room for all outcomes. The detach must not be committed before them.
+		// The batch had no room for all outcomes. The detach must not be committed before the outcomes.
 		return false
 	default:
-		// Lower the high-water mark to what was really dispatched, so that no leader flags the messages that arrive while
-		// the subscription has no link.
+		// Lower the high-water mark to the highest seq that was dispatched, so that messages that arrive while the subscription
+		// has no link are not flagged as redelivered by a later leader.
 		b.Cmd.Detach = append(b.Cmd.Detach, &shard.Detach{Sub: l.sub, Gen: l.gen, HighWaterMark: c.maxDispatchedSeq()})
 		lm.proposedDetaches = append(lm.proposedDetaches, l)
 	}
@@ -439,8 +442,9 @@ func (lm *linkManager) applied(b *batch.Batch, res *shard.Result) {
 		if c := lm.dispatcher.find(op.Sub); c != nil {
 			isRestored := c.status.Removed && !op.Status.Removed
 			if m := c.soleMember(); isRestored && !c.shared && m != nil && m.link == nil {
-				// The deletion has ended the link, but has left it its deliveries so that late outcomes count. They would
-				// otherwise stay in flight, and escape the limits, until the next attach.
+				// The subscription was undeleted. The deletion ended the link, but the member kept the deliveries so that late
+				// outcomes would count. Take the deliveries back, or they would stay in flight and escape the limits until the
+				// next attach.
 				lm.dispatcher.leave(c, m)
 			}
 			c.status = op.Status
@@ -461,7 +465,8 @@ func (lm *linkManager) attachApplied(l *link, accepted bool) {
 		return
 	}
 	if !accepted && c.gen == cur.Gen {
-		// The cursor has a newer generation, or this one through an earlier session of the router. Decide again.
+		// The cursor has a newer generation, or has this generation through an earlier session of the router. Let the next batch
+		// decide again.
 		lm.pending = append(lm.pending, l)
 		return
 	}
@@ -471,14 +476,14 @@ func (lm *linkManager) attachApplied(l *link, accepted bool) {
 	}
 	lm.endGeneration(c, &cur)
 	c.core.Reconciled() // a new generation holds nothing
-	// If the session has ended meanwhile, the router finds its generation committed when it reattaches.
+	// If the session has ended in the meantime, the router finds the generation committed when it reattaches.
 	if !l.session.Closed {
 		lm.bindExclusive(c, l)
 	}
 }
 
 func (lm *linkManager) detachApplied(l *link) {
-	if l.state == linkDetaching { // otherwise it was taken over, or its session has ended
+	if l.state == linkDetaching { // otherwise a newer link has taken over, or the session has ended
 		l.session.Send(&pb.Detached{Sub: l.sub, Gen: l.gen})
 		lm.close(l)
 	}
@@ -516,8 +521,8 @@ func (lm *linkManager) joinApplied(l *link) {
 	}
 }
 
-// close ends a link without notifying its router. If the router may still hold its deliveries, they stay with the member
-// until the router reattaches, is found dead, or is replaced by a newer generation.
+// close ends a link without notifying the router. If the router may still hold the link's deliveries, the deliveries stay with
+// the member until the router reattaches, is found dead, or is replaced by a newer generation.
 func (lm *linkManager) close(l *link) {
 	if l.state == linkClosed {
 		return
@@ -566,7 +571,7 @@ func (lm *linkManager) sessionClosed(s *session) {
 	s.links.stalled = nil
 }
 
-// queueReplaced tells the routers to move the links of a deleted queue to the bound one that takes its name.
+// queueReplaced ends the links of a deleted queue, so that the routers reattach to the bound queue that takes over the name.
 func (lm *linkManager) queueReplaced(sub uint64) {
 	if c := lm.dispatcher.find(sub); c != nil {
 		lm.closeAll(c, store.CondQueueBound, "the queue has got its first binding; attach again")

@@ -4,7 +4,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/leader/batch"
 )
 
-// editsApplied updates the links of the subscriptions that the batch has shared or rebound. They keep their deliveries (G16).
+// editsApplied updates the links of the subscriptions that the batch has shared or rebound. The links keep their deliveries
+// (G16).
 func (lm *linkManager) editsApplied(b *batch.Batch) {
 	for _, sub := range b.Cmd.Share {
 		c := lm.dispatcher.find(sub)
@@ -25,8 +26,8 @@ func (lm *linkManager) editsApplied(b *batch.Batch) {
 	}
 }
 
-// recheckGrants resets the sessions of the routers that are not granted the new address of c (G13). As after a change of
-// their grants, they attach their links again, and this one is refused.
+// recheckGrants resets the sessions of the routers that are not granted the new address of c (G13). As after a change of grants,
+// each router reattaches all its links, and the link to c is refused.
 func (lm *linkManager) recheckGrants(c *cursor) {
 	for _, m := range c.members {
 		if l := m.link; l != nil && l.session.CheckAttach(c.sub) != nil {

@@ -10,12 +10,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// lockTable holds, by subscription and seq, the messages that a transaction may settle: those of the prepared parts and
-// of the parts in the batch. A locked message is not dispatched, dropped or moved, and no other transaction can settle
-// it.
+// lockTable holds, by subscription and seq, the messages that a transaction may settle. A part is a transaction's publishes and
+// outcomes in one shard. Both the prepared parts and the parts in the batch lock messages. A locked message is not dispatched,
+// dropped, moved, or settled by another transaction.
 //
-// A lock is independent of the message's delivery, which stays with its link and returns from it as usual. A locked
-// message holds its group, because an abort must not reorder it (G3).
+// A lock is independent of the message's delivery, which stays with the link and returns to the backlog as usual. A locked
+// message blocks its message group, because an abort must not reorder the group (G3).
 type lockTable map[uint64]map[uint64]shard.Range
 
 func (t lockTable) any(sub uint64) bool { return len(t[sub]) > 0 }
@@ -28,10 +28,10 @@ func (t lockTable) has(sub, seq uint64) bool {
 	return locked
 }
 
-// settlements checks the outcomes of transactions, and locks their messages until the transactions end.
+// settlements checks the outcomes in transactions, and locks the affected messages until the transactions end.
 type settlements struct {
 	*env
-	locks       lockTable // the dispatcher's
+	locks       lockTable // the same table as dispatcher.locks
 	dispatcher  *dispatcher
 	deadLetters *deadLetters
 	outcomes    *outcomeQueue
@@ -43,7 +43,7 @@ type sessionDeliveries struct {
 	from *session
 }
 
-// Ready reports whether the outcomes can be checked. They cannot until their links have reported their deliveries.
+// Ready reports whether the outcomes can be checked, which requires that the outcomes' links have been reconciled.
 func (s sessionDeliveries) Ready(outcomes []*pb.TransactionOutcome) bool {
 	for _, o := range outcomes {
 		l := s.from.links.byKey[linkKey{o.Sub, o.Gen}]
@@ -56,10 +56,12 @@ func (s sessionDeliveries) Ready(outcomes []*pb.TransactionOutcome) bool {
 	return true
 }
 
-// Check converts outcomes into settlements. It returns a refusal unless each delivery belongs to its link, unsettled.
+// Check converts outcomes into settlements. It returns a refusal unless each delivery is unsettled and still belongs to the
+// outcome's link.
 //
-// That includes a message that a limit has dropped. The shard cannot distinguish it from one that another consumer
-// has settled, and a gap reports it to the subscriber as dropped, so it must not also count as processed.
+// An outcome is also refused if a limit has dropped the message. The shard cannot distinguish a dropped message from a message
+// that another consumer has settled. Moreover, a gap reports the message as dropped, so the message must not also count as
+// processed.
 func (s sessionDeliveries) Check(b *batch.Batch, outcomes []*pb.TransactionOutcome) ([]*shard.Settlement, *pb.Refusal) {
 	list := make([]*shard.Settlement, 0, len(outcomes))
 	for _, o := range outcomes {
@@ -82,8 +84,8 @@ func (s sessionDeliveries) Check(b *batch.Batch, outcomes []*pb.TransactionOutco
 	return list, nil
 }
 
-// settlement returns the operation for an outcome. A rejected message is always flagged, and deadLetters then moves or
-// drops it by the policy of that time.
+// settlement returns the operation for an outcome. A rejected message is always flagged. After the commit, deadLetters moves or
+// drops the message according to the policy at that time.
 func (s *settlements) settlement(o *pb.TransactionOutcome, e *dispatch.Entry) *shard.Settlement {
 	x := &shard.Settlement{Sub: o.Sub, Seq: o.Seq, Messages: e.After.Messages, Bytes: e.After.Bytes}
 	x.Size = e.Range().Totals().Bytes
@@ -103,7 +105,7 @@ func (s *settlements) settlement(o *pb.TransactionOutcome, e *dispatch.Entry) *s
 // HasLocks reports whether any message of a subscription is locked.
 func (s *settlements) HasLocks(sub uint64) bool { return s.locks.any(sub) }
 
-// Lock locks the messages of a part.
+// Lock locks the messages that a transaction's part settles.
 func (s *settlements) Lock(list []*shard.Settlement) {
 	for _, x := range list {
 		if s.locks[x.Sub] == nil {
@@ -116,16 +118,16 @@ func (s *settlements) Lock(list []*shard.Settlement) {
 // Commit records that the batch applies the settlements.
 func (s *settlements) Commit(b *batch.Batch, list []*shard.Settlement) {
 	for _, x := range list {
-		// A rejected message stays in the backlog until it is moved. A settled one has left it already.
+		// Skip rejected messages, which stay in the backlog until they are moved, and settled messages, which have already left.
 		if change := b.Change(x.Sub); x.Failures == 0 && !s.machine.IsSettled(x.Sub, x.Seq) {
 			change.Settled = change.Settled.Add(shard.SettlementRange(x).Totals())
 		}
 	}
 }
 
-// Release unlocks the messages of a part that has ended.
+// Release unlocks the messages of a part that has committed or aborted.
 func (s *settlements) Release(list []*shard.Settlement, committed bool) {
-	// Each round handles a run of settlements of the same subscription.
+	// Each iteration handles consecutive settlements of the same subscription.
 	for len(list) > 0 {
 		sub := list[0].Sub
 		rejected := false
@@ -142,7 +144,7 @@ func (s *settlements) Release(list []*shard.Settlement, committed bool) {
 			case committed && !isRejected:
 				c.gaps.Accepted(&e.GapTicket)
 			case !committed && e.State == dispatch.Locked:
-				// The message came back from its link while it was locked. An entry that is still Sent stays with its
+				// The delivery returned to the backlog while the message was locked. An entry that is still Sent stays with the
 				// link.
 				s.dispatcher.release(c, e)
 			}
@@ -157,7 +159,7 @@ func (s *settlements) Release(list []*shard.Settlement, committed bool) {
 		if c != nil && committed {
 			// Rejected messages lose their entries too, but stay in the backlog, where deadLetters.scan finds them.
 			s.dispatcher.removeRanges(c, ranges, s.deadLetters.moveDropped)
-			s.outcomes.schedule(c) // its gap may be acknowledged now
+			s.outcomes.schedule(c) // the cursor may have a gap acknowledgement to commit
 		}
 	}
 }

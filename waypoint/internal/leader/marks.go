@@ -10,25 +10,30 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// markWriter commits what a new leader has to know about the deliveries of this one (G4).
+// markWriter commits the high-water marks and interruptions that tell a future leader which messages consumers may have seen
+// (G4).
 //
-// A cursor's high-water mark is committed before any message up to it is sent, so a new leader knows which messages may
-// have been seen. It is reserved ahead, so that it rarely needs a command of its own. The reserve is bounded because after
-// a leader change all stored messages below the mark are flagged as redelivered, seen or not. A cursor that delivers by
-// priority raises the mark of each priority separately; see shard.PriorityMarks.
+// A cursor's high-water mark is committed before any message up to the mark is sent. The mark is set ahead of dispatch by a
+// reserve, so that raising the mark rarely needs a separate command. The reserve is bounded, because after a leader change all
+// stored messages below the mark are flagged as redelivered, seen or not. A cursor that delivers by priority raises the mark of
+// each priority separately; see shard.PriorityMarks.
 //
-// A router reports an outcome for each unsettled delivery when a link ends, and that raises the delivery-count of
-// exactly those messages. A router that dies reports nothing. The leader then commits a shard.Interrupt, in the command
-// that removes the router from the cursor's holders, and sends nothing from the cursor until the command is applied. So
-// a message that may have been seen never comes again with the same delivery-count, whichever node leads next. An
-// interruption is not a failure and does not count toward max-deliveries.
+// For example, a link attaches to a large backlog whose floor is 0, and gets the mark 1024. The reserve is 512. When seq 769 is
+// sent, less than half the reserve remains, so the leader requests the mark 769 + 256 + 512 = 1537. Each request doubles the
+// reserve, up to 8192. If the leader fails after that mark is committed, the next leader flags the unsettled messages up to 1537.
 //
-// A leader change alone interrupts nothing: a router that survives reports the deliveries that it holds.
+// When a link ends, the router reports an outcome for each unsettled delivery, which raises the delivery-count of exactly those
+// messages. A router that dies reports nothing. The leader then commits a shard.Interrupt, in the command that removes the router
+// from the cursor's holders, and sends nothing from the cursor until the command is applied. So a message that may have been seen
+// is never redelivered with the same delivery-count, whichever node leads next. An interruption is not a failure and does not
+// count toward max-deliveries.
+//
+// A leader change alone interrupts nothing, because a surviving router reports its deliveries to the new leader.
 type markWriter struct {
 	*env
 	wake func(*cursor)
 
-	wanted      []*cursor // need a higher high-water mark
+	wanted      []*cursor // cursors that need a higher high-water mark
 	interrupted []*cursor // shared cursors that have lost a router
 
 	proposedMarks  []*cursor // parallel to the command's RaiseHighWaterMark
@@ -38,14 +43,14 @@ type markWriter struct {
 // cursorMark is a cursor's state in the markWriter.
 type cursorMark struct {
 	wanted  uint64 // the high-water mark to propose; 0 if none
-	reserve uint64 // how far ahead the next one is set
+	reserve uint64 // how far ahead of the requested seq the next mark is set
 	queued  bool   // in markWriter.wanted
 
 	byPriority       shard.PriorityMarks // a copy of the applied state
-	wantedByPriority shard.PriorityMarks // requested or proposed; nil if none is
+	wantedByPriority shard.PriorityMarks // the marks that are requested or proposed, or nil
 }
 
-// startMarks are the high-water marks of a cursor when its core began.
+// startMarks are the high-water marks that a cursor had when the core started or restarted.
 type startMarks struct {
 	all        uint64
 	byPriority shard.PriorityMarks
@@ -68,11 +73,12 @@ func (m *cursorMark) wantedFor(p shard.Priority) uint64 {
 const (
 	minMarkReserve = 512
 	maxMarkReserve = 8192
-	// headMarkReserve is for consumers that keep up, whose marks ride along with publishes.
+	// headMarkReserve is the reserve for cursors that wait at the feed's head, whose marks are raised in the same command as a
+	// publish.
 	headMarkReserve = 512
 )
 
-// initial returns the high-water mark for a new link. It covers all of a small backlog, or the start of a large one.
+// initial returns the high-water mark for a new link. The mark covers all of a small backlog, or the start of a large backlog.
 func (w *markWriter) initial(c *cursor) uint64 {
 	if backlog, ok := w.machine.Backlog(c.sub); ok && backlog.Messages <= minMarkReserve {
 		return max(c.highWaterMark, c.feed.head+minMarkReserve)
@@ -92,19 +98,19 @@ func (w *markWriter) request(c *cursor, p shard.Priority, seq uint64) {
 	} else {
 		m.wanted = seq + m.reserve
 	}
-	m.reserve = min(2*m.reserve, maxMarkReserve) // a replay needs ever fewer commands
+	m.reserve = min(2*m.reserve, maxMarkReserve) // so that a long replay needs few commands
 	if !m.queued {
 		m.queued = true
 		w.wanted = append(w.wanted, c)
 	}
 }
 
-// sent requests the next mark early, so that dispatch does not have to stop for it.
+// sent requests the next mark when less than half the reserve remains, so that dispatch does not have to wait for the commit.
 func (w *markWriter) sent(c *cursor, e *dispatch.Entry) {
 	mark := c.markOf(e.Priority)
 	soon := e.Seq + c.mark.reserve/2
 	isRequested := c.mark.wantedFor(e.Priority) > mark
-	// If no stored message lies above the mark, collectAtHead raises it together with the next publish.
+	// If no stored message lies above the mark, collectAtHead raises the mark together with the next publish.
 	if soon > mark && c.feed.head > mark && !isRequested {
 		w.request(c, e.Priority, soon)
 	}
@@ -118,7 +124,7 @@ func (w *markWriter) collect(b *batch.Batch) {
 		if c.links > 0 && isWanted {
 			w.add(b, c)
 		} else {
-			// The mark is high enough, or no link needs it. Raising it would only flag more redeliveries.
+			// The mark is high enough, or the cursor has no link. A higher mark would only flag more messages as redelivered.
 			c.mark.wanted = 0
 			c.mark.wantedByPriority = nil
 		}
@@ -130,7 +136,7 @@ func (w *markWriter) collect(b *batch.Batch) {
 // messages up to last. Those messages can then be dispatched as soon as they are stored.
 func (w *markWriter) collectAtHead(b *batch.Batch, t *feed, last uint64) {
 	td := &t.dispatch
-	// minMark spares most publishes a visit to each waiter.
+	// minMark lets most publishes skip the loop over the waiters.
 	if len(td.waiters) == 0 || last <= td.minMark {
 		return
 	}
@@ -151,17 +157,17 @@ func (w *markWriter) add(b *batch.Batch, c *cursor) {
 	w.proposedMarks = append(w.proposedMarks, c)
 }
 
-// interrupt schedules the interruption of the deliveries of a shared cursor's dead router.
+// interrupt schedules a shard.Interrupt for the deliveries of h, a dead holder of a shared cursor.
 func (w *markWriter) interrupt(c *cursor, h *holder) {
 	through := c.maybeHeld(h)
-	// A cursor is in the list while its interruptThrough is set. Several dead routers share one interruption.
+	// A cursor is in w.interrupted while interruptThrough is set. Several dead routers share one interruption.
 	if c.interruptThrough == 0 && through > 0 {
 		w.interrupted = append(w.interrupted, c)
 	}
 	c.interruptThrough = max(c.interruptThrough, through)
 }
 
-// interruptAll adds the interruption of all of a cursor's deliveries to the batch. There are no more until that is applied.
+// interruptAll adds the interruption of all of a cursor's deliveries to the batch, and stops dispatch until the batch is applied.
 func (w *markWriter) interruptAll(b *batch.Batch, c *cursor) {
 	through := c.maybeHeld(nil)
 	for _, h := range c.holders {
@@ -210,7 +216,7 @@ func (w *markWriter) fence(b *batch.Batch, c *cursor, through uint64) {
 func (w *markWriter) applied(b *batch.Batch) {
 	for i, c := range w.proposedMarks {
 		c.highWaterMark = max(c.highWaterMark, b.Cmd.RaiseHighWaterMark[i].HighWaterMark)
-		// A higher mark may have been requested while the command was in flight. That request stays.
+		// Keep a request for a higher mark that was made while the command was in flight.
 		if c.mark.wanted <= c.highWaterMark {
 			c.mark.wanted = 0
 		}

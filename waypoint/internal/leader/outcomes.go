@@ -13,19 +13,19 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// outcomeQueue commits the outcomes of deliveries. An outcome that changes replicated state is acknowledged when its batch
-// is applied, and any other at once.
+// outcomeQueue commits the outcomes of deliveries. An outcome that changes replicated state is acknowledged to the router when
+// the batch has been applied. Any other outcome is acknowledged at once.
 type outcomeQueue struct {
 	*env
 	dispatcher *dispatcher
 
-	queue           []*cursor // have outcomes to propose
-	annotationBytes int64     // of all queued annotations
+	queue           []*cursor // cursors with outcomes to propose
+	annotationBytes int64     // the size of all queued annotations
 	warned          bool      // annotations have been discarded since annotationBytes was last 0
 
 	proposed            []*cursor
 	proposedDeadLetters []proposedDeadLetter
-	acking              []*member // have acks to send
+	acking              []*member // members with acks to send
 }
 
 // cursorOutcomes is a cursor's state in the outcomeQueue.
@@ -34,7 +34,7 @@ type cursorOutcomes struct {
 	annotations map[uint64][]byte // by seq, the encoded annotations of the outcomes that are not proposed yet
 }
 
-// proposedDeadLetter is a message that the command in flight flags, and that has to be moved afterwards.
+// proposedDeadLetter is a message that the command in flight flags as a dead letter. The move starts when the command is applied.
 type proposedDeadLetter struct {
 	cursor  *cursor
 	message dispatch.Message
@@ -60,11 +60,13 @@ func (q *outcomeQueue) add(l *link, m *rpc.Outcome) {
 			// The message was dropped or has gone to another link, or the outcome is for an earlier attempt.
 			ignored.Items = append(ignored.Items, id)
 		case e.State == dispatch.Settling:
-			// It is repeated in a new session. The first copy will be acknowledged.
+			// The router has resent the outcome in a new session. The first copy will be acknowledged.
 		default:
 			// The router sets FlagOverdue when a delivery of the link has exceeded its ack-timeout.
 			overdue = overdue || o.Flags&rpc.FlagOverdue != 0
-			if o.State != rpc.Released { // the router also releases what the consumer has not seen
+			// Released says nothing about the consumer, because the router also releases deliveries that the consumer has not
+			// seen.
+			if o.State != rpc.Released {
 				l.lastOutcomeOverdue = o.Flags&rpc.FlagOverdue != 0
 			}
 			if mustCommit := q.settle(c, e, o); !mustCommit {
@@ -78,7 +80,8 @@ func (q *outcomeQueue) add(l *link, m *rpc.Outcome) {
 	if len(ack.Items) > 0 {
 		l.session.Send(&ack)
 	}
-	// The consumer may be hung, so the others get its place and its groups. An exclusive cursor has no others.
+	// The consumer may be hung, so other consumers take over its role and message groups. An exclusive cursor has no other
+	// consumers.
 	if overdue && c.shared {
 		core.Demote(l.member.consumer)
 	}
@@ -88,19 +91,19 @@ func (q *outcomeQueue) add(l *link, m *rpc.Outcome) {
 	q.dispatcher.wake(c)
 }
 
-// settleLate passes the outcome of a delivery that was taken back from x to the core.
+// settleLate passes a late outcome to the core. An outcome is late if the ack-timeout had already revoked the delivery from x.
 func (q *outcomeQueue) settleLate(c *cursor, x *dispatch.Consumer, o *rpc.OutcomeItem) {
 	switch e := c.core.PastDelivery(x, o.Seq, o.Attempts); {
 	case e == nil:
 	case o.State == rpc.Accepted:
-		c.gaps.Returned(&e.GapTicket) // the report went with another delivery than the one that is accepted
+		c.gaps.Returned(&e.GapTicket) // the gap report was attached to a different delivery of the message
 		c.core.AcceptLate(x, e)
 	case c.core.Reclaim(x, e):
 		q.settle(c, e, o)
 	}
 }
 
-// schedule has the next batch collect a cursor's outcomes and the acknowledgement of its gap.
+// schedule makes the next batch collect a cursor's outcomes and gap acknowledgement.
 func (q *outcomeQueue) schedule(c *cursor) {
 	if !c.outcomes.queued {
 		c.outcomes.queued = true
@@ -108,7 +111,7 @@ func (q *outcomeQueue) schedule(c *cursor) {
 	}
 }
 
-// settle passes one outcome to the core, and reports whether it has to be committed.
+// settle passes one outcome to the core, and reports whether the outcome has to be committed.
 func (q *outcomeQueue) settle(c *cursor, e *dispatch.Entry, o *rpc.OutcomeItem) (mustCommit bool) {
 	switch {
 	case o.State == rpc.Accepted:
@@ -116,16 +119,16 @@ func (q *outcomeQueue) settle(c *cursor, e *dispatch.Entry, o *rpc.OutcomeItem) 
 		return c.core.Settle(e, dispatch.Outcome{Result: dispatch.Accepted})
 	case o.State == rpc.Rejected:
 		c.gaps.Returned(&e.GapTicket)
-		// Only a dead letter can show the annotations. Without an address, the message is dropped.
+		// Only a dead letter can show the annotations. Without a dead-letter address, the message is dropped.
 		if q.hasDeadLetterAddress(c, model.CauseRejected) {
 			q.queueAnnotations(c, o)
 		}
 		return c.core.Settle(e, dispatch.Outcome{Result: dispatch.Rejected})
 	}
-	// The outcome is released or modified, so the message comes back from its consumer.
+	// The outcome is released or modified, so the message returns to the backlog.
 	q.dispatcher.returned(c, e)
 	if o.Flags&rpc.FlagOversized != 0 {
-		// The router has returned the message before the client saw it, so there is no attempt to commit.
+		// The router returned the message without sending it to the client, so there is no attempt to commit.
 		if !c.warnedOversized {
 			c.warnedOversized = true
 			q.log.Warn("a message exceeds its receiver's max-message-size; it stays stored",
@@ -135,7 +138,7 @@ func (q *outcomeQueue) settle(c *cursor, e *dispatch.Entry, o *rpc.OutcomeItem) 
 		return false
 	}
 	if c.forwards && o.State == rpc.Released {
-		// The rule paces its own retries. A redelivery delay would keep it waiting after the cause is gone.
+		// The forwarding rule paces its own retries. A redelivery delay would keep the rule waiting after the cause is gone.
 		e.Redelivered = true
 		c.core.Lost(e)
 		return false
@@ -157,14 +160,15 @@ func (q *outcomeQueue) hasDeadLetterAddress(c *cursor, cause model.Cause) bool {
 	return c.movesDrops(q.cfg, cause)
 }
 
-// queueAnnotations retains the annotations of a modified or rejected outcome for the next batch, and reports whether it did.
+// queueAnnotations queues the annotations of a modified or rejected outcome for the next batch. It returns false if nothing was
+// queued.
 func (q *outcomeQueue) queueAnnotations(c *cursor, o *rpc.OutcomeItem) bool {
 	if len(o.Encoded) == 0 || len(o.Encoded) > rpc.MaxOutcomeBytes {
 		return false
 	}
 	values := message.DecodeAnnotations(o.Encoded)
 	if cur, _ := q.machine.Cursor(c.sub); cur.Limits.MaxFailures() == 0 {
-		delete(values, amqp.AnnotationDeliveryError) // it is for the dead letter after the last failure
+		delete(values, amqp.AnnotationDeliveryError) // the error is only for the dead letter after the last failure
 	}
 	encoded := message.EncodeAnnotations(values)
 	if encoded == nil {
@@ -172,7 +176,8 @@ func (q *outcomeQueue) queueAnnotations(c *cursor, o *rpc.OutcomeItem) bool {
 	}
 	hasMemory := q.annotationBytes+int64(len(encoded)) <= q.cfg.ReadBytes
 	if !hasMemory || !q.hasDiskForAnnotations(c.sub) {
-		// Outcomes have no flow control, so the only way to bound the annotations is to redeliver without them.
+		// Outcomes have no flow control, so the only way to bound the annotations is to discard some. The message is still
+		// redelivered.
 		if !q.warned {
 			q.warned = true
 			q.log.Warn("memory or disk space is low; discarding the annotations of some outcomes", "subscription", c.name)
@@ -182,7 +187,7 @@ func (q *outcomeQueue) queueAnnotations(c *cursor, o *rpc.OutcomeItem) bool {
 	if c.outcomes.annotations == nil {
 		c.outcomes.annotations = map[uint64][]byte{}
 	}
-	// An earlier delivery of the message may have left some, if a seek has voided its outcome.
+	// Annotations from an earlier delivery of the message may still be queued, if a seek has voided that delivery's outcome.
 	q.annotationBytes += int64(len(encoded) - len(c.outcomes.annotations[o.Seq]))
 	c.outcomes.annotations[o.Seq] = encoded
 	return true
@@ -197,7 +202,7 @@ func (q *outcomeQueue) discardAnnotations(c *cursor) {
 	q.warned = q.warned && q.annotationBytes > 0
 }
 
-// collect adds queued outcomes to the batch until it is half full.
+// collect adds queued outcomes to the batch until the batch is half full.
 func (q *outcomeQueue) collect(b *batch.Batch) {
 	done := 0
 	for done < len(q.queue) && q.hasRoom(b) {
@@ -206,7 +211,8 @@ func (q *outcomeQueue) collect(b *batch.Batch) {
 		if q.dispatcher.isLive(c) {
 			q.collectCursor(b, c)
 			if c.core.Queued() > 0 {
-				// The others go first, because its consumers may send outcomes as fast as batches take them (G15).
+				// Queue c behind the other cursors, because the consumers of c may send outcomes as fast as batches commit them
+				// (G15).
 				q.queue = append(q.queue, c)
 				break
 			}
@@ -292,15 +298,15 @@ func (q *outcomeQueue) collectReturn(b *batch.Batch, c *cursor, e *dispatch.Entr
 	q.collectAnnotations(b, c, e.Seq)
 }
 
-// collectDeadLetter flags a message as a pending dead letter, so that no leader dispatches it again. It stays in the
-// backlog until it has been moved.
+// collectDeadLetter flags a message as a pending dead letter, so that no leader dispatches the message again. The message stays
+// in the backlog until the move is complete.
 func (q *outcomeQueue) collectDeadLetter(b *batch.Batch, c *cursor, e *dispatch.Entry) {
 	flag := shard.FlagExhausted
 	if e.Outcome.Result == dispatch.Rejected {
 		flag = shard.FlagRejected
 	}
 	addFailure(b, c, e, e.Attempts+1, (e.Failures+1)|flag)
-	q.collectAnnotations(b, c, e.Seq) // they may contain the error
+	q.collectAnnotations(b, c, e.Seq) // the annotations may contain the consumer's error
 	q.proposedDeadLetters = append(q.proposedDeadLetters, proposedDeadLetter{c, e.Message, causeOf(e.Outcome.Result)})
 }
 
@@ -312,7 +318,7 @@ func addFailure(b *batch.Batch, c *cursor, e *dispatch.Entry, attempts, failures
 	b.Size += batch.OpBytes
 }
 
-// collectAnnotations adds a message's queued annotations to the batch, merged with its stored ones.
+// collectAnnotations adds a message's queued annotations to the batch, merged with the stored annotations.
 func (q *outcomeQueue) collectAnnotations(b *batch.Batch, c *cursor, seq uint64) {
 	encoded := c.outcomes.annotations[seq]
 	if encoded == nil {
@@ -331,7 +337,7 @@ func (q *outcomeQueue) applied(move func(*cursor, *dispatch.Entry, model.Cause))
 		q.dispatcher.coreOf(c).Committed(func(e *dispatch.Entry) {
 			q.queueAck(e)
 			if e.Outcome.Result == dispatch.Returned {
-				// A check for expiry has skipped the message if it ran while the outcome was being committed.
+				// An expiry check that ran while the outcome was being committed has skipped the message.
 				q.dispatcher.recheckExpiry(c, e)
 			}
 		})
@@ -354,11 +360,11 @@ func (q *outcomeQueue) applied(move func(*cursor, *dispatch.Entry, model.Cause))
 	q.proposedDeadLetters = queue.Emptied(q.proposedDeadLetters)
 }
 
-// queueAck adds a committed outcome to its member's next OutcomeAck.
+// queueAck adds a committed outcome to the next OutcomeAck for the consumer's link.
 func (q *outcomeQueue) queueAck(e *dispatch.Entry) {
 	m := memberOf(e.Consumer())
 	if m == nil || m.link == nil {
-		return // a router that comes back repeats the outcome
+		return // if the router reattaches, it resends the outcome
 	}
 	if len(m.acks) == 0 {
 		q.acking = append(q.acking, m)
@@ -366,8 +372,8 @@ func (q *outcomeQueue) queueAck(e *dispatch.Entry) {
 	m.acks = append(m.acks, deliveryID(e))
 }
 
-// hasDiskForAnnotations reports whether a subscription may store further annotations. They are not part of its backlog,
-// so a disk limit or DiskShare would not stop them otherwise (G15).
+// hasDiskForAnnotations reports whether a subscription may store further annotations. Annotations do not count toward the
+// backlog, so without this check they could grow in spite of a disk limit or DiskShare (G15).
 func (e *env) hasDiskForAnnotations(sub uint64) bool {
 	cur, _ := e.machine.Cursor(sub)
 	share := e.cfg.DiskShare()
@@ -375,8 +381,8 @@ func (e *env) hasDiskForAnnotations(sub uint64) bool {
 	return cur.Status.DiskLimit == 0 && !exceedsShare
 }
 
-// withStoredAnnotations merges encoded into a message's stored annotations. It reads on the loop, but the record was
-// read for the delivery and is probably still cached.
+// withStoredAnnotations merges encoded into a message's stored annotations. The read happens on the loop, but is probably served
+// from cache, because the record was read for the delivery.
 func (e *env) withStoredAnnotations(sub, seq uint64, encoded []byte) []byte {
 	if e.machine.AnnotationVersion(sub, seq) == 0 {
 		return encoded

@@ -15,15 +15,17 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// minReadMessages is the least that a read for dispatch asks for, unless others wait for memory.
+// minReadMessages is the minimum number of messages that a read for dispatch requests, unless other reads wait for memory.
 const minReadMessages = 64
 
-// readAhead supplies the dispatcher with messages. It takes them from the topic's cache if it can, and otherwise reads
-// them from disk into per-cursor buffers. It also reads the tails of large messages.
+// readAhead supplies the dispatcher with messages, so that the loop does not wait for the disk. Messages come from the feed's
+// cache if possible, and are otherwise read from disk into per-cursor buffers. readAhead also reads the tails of large messages.
 //
-// The buffers and the running reads together stay within Config.ReadBytes, except that one read is always allowed.
-// Cursors and links that find no memory wait, their users take turns, and no read overtakes them (G15). A paced replay
-// asks for memory only when its turn has come, because it may wait for seconds.
+// The buffers and the running reads together stay within Config.ReadBytes, except that one read is always allowed. Each running
+// read reserves message.ChunkBytes, so the default of 16 MiB allows 64 reads of 256 KiB, or 16 reads when 12 MiB are buffered.
+// When memory runs out, the buffers of blocked cursors are discarded. If that is not enough, cursors and links wait in queues
+// that serve the users round-robin, and no new read overtakes a waiter (G15). A paced replay asks for memory only once the pacer
+// allows the read, because the pacer may delay the read for seconds.
 type readAhead struct {
 	*env
 	wake, retryLater func(*cursor)
@@ -31,48 +33,48 @@ type readAhead struct {
 
 	used           int64 // buffered bytes, plus message.ChunkBytes for each running read and each admitted cursor
 	buffered       map[*cursor]struct{}
-	waitingCursors queue.Fair[string, *cursor] // by payer
-	waitingLinks   queue.Fair[string, *link]   // by the payer of the cursor
+	waitingCursors queue.Fair[string, *cursor] // cursors that wait for memory, by payer
+	waitingLinks   queue.Fair[string, *link]   // links that wait for memory, by the payer of the cursor
 	linkIsNext     bool                        // the last waiter to get memory was a cursor
 }
 
 // cursorReads is a cursor's read-ahead state.
 type cursorReads struct {
-	// For the scan.
+	// The state of the reads for the core's sequential scan.
 	ahead   readBuffer
 	after   uint64 // the scan has passed this seq
 	scanned uint64 // ahead has every unsettled message between after and this seq
 	running bool
-	id      uint64 // of the latest read; the results of earlier ones are ignored
+	id      uint64 // identifies the latest read; the results of earlier reads are ignored
 	turn    replay.Turn
-	skipped int // messages that were read and passed over since the scan last sent one
+	skipped int // the number of messages that were read but not sent since the scan's last send
 
-	// waitingCache holds waiting messages by seq. Consumers take those in any order, so each would otherwise cost a read.
+	// waitingCache holds, by seq, messages that the scan has passed but that still wait for a consumer. Consumers take waiting
+	// messages in any order, so each message would otherwise cost a read.
 	waitingCache     map[uint64]*message.Message
 	waitingCacheSize int64
 
-	size      int64        // of ahead and aside
+	size      int64        // the bytes in ahead and waitingCache
 	waiting   bool         // in readAhead.waitingCursors
-	admitted  bool         // it has waited, and the memory for one read is kept for it until it is served
-	postponed *waitingRead // the core has asked for it, and there was no memory; may be nil
+	admitted  bool         // the cursor has waited, and memory for one read is reserved until the cursor is served
+	postponed *waitingRead // a read that the core has requested and that waits for memory, or nil
 }
 
-// waitingRead is a read of waiting messages: the one at wanted, and as many of the others as fit.
+// waitingRead is a request to read waiting messages: the message at wanted, and as many others of seqs as fit.
 type waitingRead struct {
 	seqs   []uint64
 	wanted uint64
 }
 
-// readBuffer holds the results of reads, in order. None of them is empty.
+// readBuffer holds the results of reads, in order. No result is empty.
 type readBuffer []readResult
 
 type readResult struct {
-	messages []message.Message // those that the scan has not passed
-	// size is that of the whole read. Its payloads share an allocation, so their memory is freed only together.
+	messages []message.Message // the messages that the scan has not passed
+	// size is the memory of the whole read. The payloads share an allocation, and so can only be freed together.
 	size int64
 }
 
-// len returns the number of messages.
 func (b readBuffer) len() (n int) {
 	for _, read := range b {
 		n += len(read.messages)
@@ -80,14 +82,15 @@ func (b readBuffer) len() (n int) {
 	return n
 }
 
-// next returns the first message after a seq if it is in memory. Otherwise atEnd is false if a read is needed.
+// next returns the first message with a seq above after, if that message is in memory. If m is nil, either the backlog has no
+// further message (atEnd), or a read is needed.
 func (r *readAhead) next(c *cursor, after uint64) (m *message.Message, atEnd bool) {
 	cr := &c.reads
 	if after < cr.after {
 		r.discardAhead(c) // the scan has started again
 	}
 	r.passed(c, after)
-	// Reads have covered the backlog up to scanned. If ahead is empty, no unsettled message is left there.
+	// Reads have covered the backlog up to scanned. If ahead is empty, no unsettled message is left in that range.
 	from := max(after, cr.scanned)
 	switch {
 	case len(cr.ahead) > 0:
@@ -95,17 +98,17 @@ func (r *readAhead) next(c *cursor, after uint64) (m *message.Message, atEnd boo
 	case from >= min(c.feed.head, c.end):
 		return nil, true
 	case !c.feed.recent.Covers(from):
-		// The cache begins later, so its first message may not be the next one.
+		// The cache begins later, so the first cached message may not be the next message.
 		return nil, false
 	default:
 		m = c.feed.recent.After(from)
 	}
 	switch {
 	case m == nil || m.Seq > c.end:
-		// The topic continues beyond the end of a suspended backlog.
+		// The feed continues beyond the end of a suspended backlog.
 		return nil, true
 	case m.Payload == nil:
-		// The cache has only the position, as for a message that was stored while the topic had no link.
+		// The cache has no payload, as for a message that was stored while the feed had no link.
 		return nil, false
 	}
 	return m, false
@@ -131,10 +134,10 @@ func (r *readAhead) waiting(c *cursor, seq uint64) *message.Message {
 	return nil
 }
 
-// sent releases a message that has been sent, and reads ahead if that is worthwhile.
+// sent releases a message that has been sent, and prefetches further messages if that is worthwhile.
 func (r *readAhead) sent(c *cursor, seq uint64) {
 	if c.backlog.scanned != nil {
-		// The message came straight from the scan. Otherwise it was a waiting one.
+		// The message came straight from the scan, and was never a waiting message.
 		r.passed(c, seq)
 		c.reads.skipped = 0
 		r.prefetch(c)
@@ -143,19 +146,19 @@ func (r *readAhead) sent(c *cursor, seq uint64) {
 	}
 }
 
-// maxWaitingCacheBytes bounds cursorReads.aside, which may exceed it by one read.
+// maxWaitingCacheBytes bounds cursorReads.waitingCache, which may exceed the bound by one read.
 const maxWaitingCacheBytes = 8 << 20
 
-// waitingCacheHasRoom reports whether a cursor may keep size more bytes aside.
+// waitingCacheHasRoom reports whether a cursor's waiting cache may grow by size bytes.
 func (r *readAhead) waitingCacheHasRoom(c *cursor, size int64) bool {
 	return c.reads.waitingCacheSize+size <= maxWaitingCacheBytes && r.used+size <= r.cfg.ReadBytes/2
 }
 
-// cacheIfRoom retains a message that the scan has just passed over, if there is memory. If there is none, the older messages
-// stay, because they are needed first.
+// cacheIfRoom adds a message that the scan has just skipped to the waiting cache, if there is memory. Older messages are not
+// evicted to make room, because consumers need the older messages first.
 func (r *readAhead) cacheIfRoom(c *cursor, m *message.Message) {
 	cached := c.feed.recent.At(m.Seq)
-	// The cache serves all subscriptions of the topic, so it has no annotations.
+	// The feed's cache serves all subscriptions of the feed, and so has no annotations.
 	isCached := cached != nil && cached.Payload != nil && m.Annotations == nil
 	if !isCached && r.waitingCacheHasRoom(c, m.Memory()) {
 		r.addToWaitingCache(c, m)
@@ -170,7 +173,7 @@ func (r *readAhead) addToWaitingCache(c *cursor, m *message.Message) {
 		cr.waitingCache = map[uint64]*message.Message{}
 	}
 	retained := *m
-	retained.Payload = bytes.Clone(m.Payload) // it shares an allocation with the rest of its read
+	retained.Payload = bytes.Clone(m.Payload) // the payload shares an allocation with the rest of the read
 	cr.waitingCache[m.Seq] = &retained
 	cr.waitingCacheSize += m.Memory()
 	cr.size += m.Memory()
@@ -199,7 +202,7 @@ func (r *readAhead) pop(c *cursor) {
 	*first = readResult{}
 	cr.ahead = cr.ahead[1:]
 	if len(cr.ahead) == 0 {
-		cr.ahead = nil // an empty slice would still hold its array
+		cr.ahead = nil // an empty slice would keep the array alive
 	}
 	r.free(c, size)
 }
@@ -233,7 +236,7 @@ func (r *readAhead) discard(c *cursor) {
 	r.discardAhead(c)
 }
 
-// discardAhead empties the buffer of a cursor's scan, and cancels the read for it.
+// discardAhead empties cursorReads.ahead, and cancels the scan's running read.
 func (r *readAhead) discardAhead(c *cursor) {
 	cr := &c.reads
 	r.free(c, cr.size-cr.waitingCacheSize)
@@ -251,7 +254,7 @@ func (r *readAhead) clearWaitingCache(c *cursor) {
 	}
 }
 
-// yield discards the buffers of a blocked cursor if others wait for memory.
+// yield discards the buffers of a blocked cursor if other cursors or links wait for memory.
 func (r *readAhead) yield(c *cursor) {
 	if c.reads.size > 0 && r.hasWaiters() {
 		r.discard(c)
@@ -276,20 +279,20 @@ func (r *readAhead) makeRoom() bool {
 			}
 		}
 	}
-	// Free memory goes to the waiters first, or a long backlog or tail would starve them.
+	// Free memory goes to the waiters first. Otherwise the reads for a long backlog or a long tail would starve the waiters.
 	return r.hasRoom() && !r.hasWaiters()
 }
 
 // mayRead reports whether there is memory for a read that the cursor starts now.
 func (r *readAhead) mayRead(c *cursor) bool {
 	if c.reads.admitted {
-		r.cancelAdmission(c) // the read takes that memory
+		r.cancelAdmission(c) // the read takes over the reserved memory
 		return true
 	}
 	return r.makeRoom()
 }
 
-// cancelAdmission frees the memory that is kept for a cursor, if any.
+// cancelAdmission frees the memory that admit has reserved for a cursor, if any.
 func (r *readAhead) cancelAdmission(c *cursor) {
 	if c.reads.admitted {
 		c.reads.admitted = false
@@ -300,7 +303,7 @@ func (r *readAhead) cancelAdmission(c *cursor) {
 // admitWaiters hands free memory to waiting cursors and links, alternating between the two.
 func (r *readAhead) admitWaiters() {
 	for r.hasWaiters() && r.hasRoom() {
-		// Memory usually becomes free for one read at a time, so the alternation has to last from call to call.
+		// Memory usually becomes free for one read at a time, so linkIsNext continues the alternation across calls.
 		admitLink := !r.waitingLinks.IsEmpty() && (r.linkIsNext || r.waitingCursors.IsEmpty())
 		r.linkIsNext = !admitLink
 		if admitLink {
@@ -311,12 +314,12 @@ func (r *readAhead) admitWaiters() {
 	}
 }
 
-// admit keeps the memory for one read for a cursor that has waited, and wakes it.
+// admit reserves the memory for one read for a cursor that has waited, and wakes the cursor.
 func (r *readAhead) admit(c *cursor) {
 	c.reads.waiting = false
 	c.reads.admitted = true
 	r.used += message.ChunkBytes
-	r.wake(c) // its scan requests a read again if it still needs one
+	r.wake(c) // the scan requests the read again if necessary
 
 	read := c.reads.postponed
 	if read == nil {
@@ -324,10 +327,11 @@ func (r *readAhead) admit(c *cursor) {
 	}
 	c.reads.postponed = nil
 	if c.links > 0 {
-		// If the core had to ask again, it would ask for its next consumer, and this one could starve (G14).
+		// Start the postponed read directly. If the core had to ask again, the core would request messages for the next consumer
+		// in turn, and the consumer that this read is for could starve (G14).
 		r.readWaiting(c, *read)
 	} else {
-		// The core believes that its read is running, and asks for no other until that has ended.
+		// The core assumes that the read is running, and requests no other read until ReadDone is called.
 		c.core.ReadDone()
 	}
 }
@@ -340,7 +344,7 @@ func (r *readAhead) awaitMemory(c *cursor) {
 	}
 }
 
-// requestNew reads the messages that next has not found, and wakes the cursor afterwards.
+// requestNew starts a read for the messages that readAhead.next did not find in memory. The cursor is woken afterwards.
 func (r *readAhead) requestNew(c *cursor) {
 	if c.reads.running || c.reads.waiting || r.awaitsTurn(c) {
 		return
@@ -358,8 +362,9 @@ func (r *readAhead) isPaced(c *cursor) bool {
 	return isReplay && r.pacer.Active() && !r.mayOverflow(c)
 }
 
-// mayOverflow reports whether a replay's backlog gets new messages and is more than half full. They may arrive faster
-// than the pace, and the subscription would then drop or reject messages although its consumer could keep up.
+// mayOverflow reports whether a replay's backlog gets new messages and is more than half full. Such a replay is not paced,
+// because messages may arrive faster than the pace. The subscription would then drop or reject messages although the consumer
+// could keep up.
 func (r *readAhead) mayOverflow(c *cursor) bool {
 	if c.feed.head <= c.replayEnd {
 		return false
@@ -369,7 +374,7 @@ func (r *readAhead) mayOverflow(c *cursor) bool {
 	return shard.Excess(limits, doubled) != shard.Totals{}
 }
 
-// awaitsTurn reports whether the pacer delays a cursor's next read. If so, the cursor is woken in its turn.
+// awaitsTurn reports whether the pacer delays a cursor's next read. If so, the pacer wakes the cursor when the read is due.
 func (r *readAhead) awaitsTurn(c *cursor) bool {
 	if !r.isPaced(c) {
 		return false
@@ -380,11 +385,11 @@ func (r *readAhead) awaitsTurn(c *cursor) bool {
 	})
 }
 
-// prefetch reads the next part of a replay while the current one is being sent, if memory is free.
+// prefetch reads the next part of a replay while the current part is being sent, if memory is free.
 func (r *readAhead) prefetch(c *cursor) {
 	cr := &c.reads
 	isReplaying := cr.scanned > cr.after && cr.scanned < c.feed.head && !c.feed.recent.Covers(cr.scanned)
-	// Messages are sent or passed over faster than they are read, so reads follow each other until two are buffered.
+	// The scan consumes messages faster than they are read, so keep reading until more than two chunks are buffered.
 	isBufferLow := cr.size-cr.waitingCacheSize <= 2*message.ChunkBytes
 	if !isReplaying || !isBufferLow || cr.running {
 		return
@@ -394,19 +399,19 @@ func (r *readAhead) prefetch(c *cursor) {
 		return
 	}
 	buffered := cr.ahead.len()
-	// Read only if the consumers can take more than is buffered. A paced replay reads in its turns alone.
+	// Read only if the consumers can take more than is buffered. A paced replay reads only when the pacer allows.
 	if buffered < c.core.Capacity(buffered+1) && !r.isPaced(c) {
 		r.readNew(c)
 	}
 }
 
-// readNew reads the messages after those that are scanned or buffered.
+// readNew starts reading the messages that follow the scanned and buffered messages.
 func (r *readAhead) readNew(c *cursor) {
 	cr := &c.reads
 	cr.running = true
 	cr.id++
 	r.used += message.ChunkBytes
-	// The read runs off the loop, so it gets copies of the fields that it needs.
+	// The read runs off the loop, so copy the fields that the read needs.
 	id := cr.id
 	sub := c.sub
 	from := max(cr.after, cr.scanned) + 1
@@ -414,7 +419,8 @@ func (r *readAhead) readNew(c *cursor) {
 	wanted := c.core.Capacity(message.MaxRead)
 	n := max(minReadMessages, wanted)
 	if r.hasWaiters() {
-		// The cursor has to yield what it cannot send. Skipped messages use no credit, so reads double among them.
+		// Read only what the cursor can send, because yield would discard the rest. Skipped messages use no credit, so the size
+		// of the reads doubles while the scan is skipping messages.
 		n = min(max(1, wanted, cr.skipped), maxQuantumMessages)
 	}
 	if r.isPaced(c) {
@@ -426,7 +432,7 @@ func (r *readAhead) readNew(c *cursor) {
 		scanned := from - 1
 		switch {
 		case atEnd:
-			scanned = head // as of the start of the read
+			scanned = head // the head as of the start of the read
 		case len(messages) > 0:
 			scanned = messages[len(messages)-1].Seq
 		}
@@ -448,7 +454,7 @@ func (r *readAhead) readNew(c *cursor) {
 	})
 }
 
-// endRead releases the reservation of a read, and wakes its cursor.
+// endRead releases the memory that a read has reserved, and wakes the cursor.
 func (r *readAhead) endRead(c *cursor, err error) {
 	r.used -= message.ChunkBytes
 	if err != nil {
@@ -473,8 +479,8 @@ func (r *readAhead) readWaiting(c *cursor, read waitingRead) {
 	r.reader.Do(c.payer, func(m *shard.Machine) {
 		messages, deleted, err := message.ReadAt(m, sub, feed, read.seqs, read.wanted)
 		r.epoch.Post(func() {
-			// If the last link has closed during the read, the cursor has released its buffers and needs no new ones.
-			// If it has moved to another topic, the read may lack messages, and the core asks again.
+			// If the last link closed during the read, the cursor has released its buffers and needs no messages. If the cursor
+			// has moved to another feed, the result may be incomplete, and the core asks again.
 			if err == nil && c.links > 0 && c.feed.id == feed {
 				r.bufferWaiting(c, messages, deleted)
 			}
@@ -484,17 +490,17 @@ func (r *readAhead) readWaiting(c *cursor, read waitingRead) {
 	})
 }
 
-// bufferWaiting keeps the messages of a read, and takes those that it did not find out of dispatch.
+// bufferWaiting adds the result of a read to the waiting cache, and withholds the deleted messages, which the read did not find.
 func (r *readAhead) bufferWaiting(c *cursor, messages []message.Message, deleted []uint64) {
 	if !r.waitingCacheHasRoom(c, 0) {
-		r.clearWaitingCache(c) // no consumer has wanted these so far
+		r.clearWaitingCache(c) // no consumer has taken the cached messages so far
 	}
 	for i := range messages {
 		r.addToWaitingCache(c, &messages[i])
 	}
 	for _, seq := range deleted {
 		if e := c.find(seq); e != nil && e.State == dispatch.Waiting {
-			// Usually it was dropped during the read, and the cursor is about to hear of that.
+			// Usually the message was dropped during the read, and the cursor is about to be notified of the drop.
 			c.core.Withhold(e)
 			if !r.machine.IsSettled(c.sub, seq) {
 				r.log.Error("a message of the backlog is missing from storage", "subscription", c.name, "seq", seq)
@@ -512,7 +518,7 @@ type tailFetch struct {
 // maxFetches bounds the outstanding fetches of a link.
 const maxFetches = 256
 
-// fetchTail queues a fetch. It does not need the delivery, which an earlier leader may have made.
+// fetchTail queues a fetch. The leader need not know the delivery, which an earlier leader may have made.
 func (r *readAhead) fetchTail(s *session, m *pb.FetchTail) {
 	l := s.links.byKey[linkKey{m.Sub, m.Gen}]
 	if l == nil || l.implicit {
@@ -552,7 +558,7 @@ func (r *readAhead) readChunk(l *link) {
 		r.epoch.Post(func() {
 			r.used -= message.ChunkBytes
 			if l.state != linkClosed && l.cursor.feed.id != feed {
-				r.readChunk(l) // the cursor has moved, so its old topic may have deleted the message
+				r.readChunk(l) // the cursor has moved, and the old feed may have deleted the message
 				return
 			}
 			r.sendChunk(l, chunk, last, err)
@@ -561,7 +567,7 @@ func (r *readAhead) readChunk(l *link) {
 	})
 }
 
-// sendChunk sends a chunk that has been read and starts on the next one.
+// sendChunk sends a chunk that has been read, and starts reading the next chunk.
 func (r *readAhead) sendChunk(l *link, chunk []byte, last bool, err error) {
 	if l.state == linkClosed {
 		return
@@ -574,7 +580,7 @@ func (r *readAhead) sendChunk(l *link, chunk []byte, last bool, err error) {
 	}
 	f := &l.fetches[0]
 	chunk = chunk[:min(uint64(len(chunk)), f.end-f.offset)]
-	// payloadID needs only the seq, and whether other topics store the message. That is known only if it is cached.
+	// payloadID needs only the seq, and whether other feeds store the message. The latter is known only for a cached message.
 	m := cmp.Or(l.cursor.feed.recent.At(f.seq), &message.Message{Seq: f.seq})
 	l.session.Send(&rpc.TailChunk{
 		Sub: l.sub, Gen: l.gen, Seq: f.seq, Offset: f.offset, Payload: chunk, Gone: deleted,

@@ -8,16 +8,17 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// rebinder changes the address or selector of cursors, one at a time (see shard/rebind.go). Each step follows from the applied
-// state, so a new leader continues when meta repeats its request.
+// rebinder changes the address or selector of cursors, one at a time. A cursor that shares a feed first needs a private copy of
+// the feed, called a fork; see shard/rebind.go. Each step is derived from the applied state, so a new leader continues the rebind
+// when meta retries the request.
 type rebinder struct {
 	*env
 	onRebound func(before, after *shard.Cursor) // called after a batch has rebound a cursor
 
-	pending  []rebindJob   // the first is in progress
-	proposed *shard.Cursor // as it was before the batch that rebinds it; nil if the batch does not
+	pending  []rebindJob   // the first job is in progress
+	proposed *shard.Cursor // the cursor that the batch rebinds, as of before the batch; nil if none
 
-	// hadTurn is set from a Rebind until a batch has been open to publishes. Many edits would otherwise stop them (G15).
+	// hadTurn is set from a Rebind until a batch has been open to publishes, so that many rebinds cannot starve publishers (G15).
 	hadTurn bool
 }
 
@@ -31,7 +32,7 @@ func (r *rebinder) rebind(req *pb.RebindRequest, reply replyFunc) {
 	r.pending = append(r.pending, rebindJob{req, reply})
 }
 
-// collect answers the requests that are complete, and adds a step of the next one to the batch.
+// collect answers the requests that are complete, and adds a step of the next request to the batch.
 func (r *rebinder) collect(b *batch.Batch, publishesWait bool) {
 	yields := r.hadTurn && publishesWait
 	r.hadTurn = false
@@ -57,7 +58,8 @@ func (r *rebinder) step(b *batch.Batch, job rebindJob) (done bool, err error) {
 	case job.Address == "" || cur.IsHistory() || cur.IsQueue():
 		return true, rpc.Errorf(amqp.ErrCondPreconditionFailed, "%q is not a subscription, or its new address is empty", cur.Name)
 	}
-	// A record is smaller than its publish, so with half of each command the fork gains on any traffic.
+	// A record is smaller than the publish that created it, so with half of each command, the fork catches up at any publish
+	// rate.
 	fork, size, err := r.machine.ReadFork(job.Sub, r.cfg.CommandBytes/2)
 	if err != nil {
 		return true, &rpc.UnavailableError{Text: err.Error()}
@@ -65,7 +67,7 @@ func (r *rebinder) step(b *batch.Batch, job rebindJob) (done bool, err error) {
 	if fork != nil {
 		b.Cmd.Fork = append(b.Cmd.Fork, fork)
 		b.Size += size
-		// The Rebind takes a command of its own. Otherwise a read could find the new topic before its last records are in storage.
+		// The Rebind takes a separate command. Otherwise a read could find the new feed before the last records are in storage.
 		feed, _ := r.machine.Feed(cur.Feed)
 		b.CompletesFork = fork.Through == feed.Head.Seq
 		return false, nil
@@ -84,7 +86,8 @@ func (r *rebinder) applied() {
 		return
 	}
 	r.proposed = nil
-	// The Rebind is ignored if, for example, its command has added a cursor to the topic. The next step then begins a fork.
+	// The state machine ignores the Rebind if, for example, the same command added a cursor to the feed. The next step then
+	// begins a fork.
 	if after, ok := r.machine.Cursor(before.Sub); ok && after.BindingVersion != before.BindingVersion {
 		r.onRebound(before, &after)
 	}

@@ -11,17 +11,24 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// When a link attaches, its router reports the deliveries that it holds. The report is reconciled with the cursor in two
-// steps. The messages that have an entry are corrected at once. The others were sent by an earlier leader, so their records
-// are read from disk first. The link is then activated.
+// When a link attaches, the router reports the link's unsettled deliveries. The leader reconciles the report with the cursor in
+// two steps, and then activates the link:
+//
+//  1. The messages that have an entry in the core are corrected at once.
+//  2. The reported messages without an entry ("unknown" messages) were sent by an earlier leader. Their records are read from
+//     disk, and entries are created.
+//
+// For example, the leader has sent 11 and 12 to a link, which loses its session, reattaches and reports only 11. In step 1,
+// message 11 stays in flight, and message 12, which was lost with the session, becomes available again. If the link reattaches to
+// a new leader instead, 11 has no entry. In step 2, that leader reads the record of 11, and the link adopts the delivery.
 
 // attachReport is what a router reports about a link's earlier deliveries in an Attach.
 type attachReport struct {
 	unacked map[uint64]*pb.UnackedDelivery // by seq
-	refused map[uint64]bool                // undeliverable to this link
+	refused map[uint64]bool                // the seqs that the consumer has marked as undeliverable to this link
 
 	forwarder uint64 // see pb.Attach
-	active    bool   // the link was not standing by
+	active    bool   // the link was an active consumer, not a standby
 	buckets   []*pb.BucketClaim
 }
 
@@ -41,7 +48,7 @@ func newAttachReport(m *pb.Attach) attachReport {
 	return r
 }
 
-// holds reports whether the router has the present attempt of a message.
+// holds reports whether the router has the current delivery attempt of e.
 func (r *attachReport) holds(e *dispatch.Entry) bool {
 	u := r.unacked[e.Seq]
 	return u != nil && u.Attempts == e.Attempts
@@ -61,7 +68,7 @@ func (lm *linkManager) reconcile(l *link) {
 	if !l.implicit { // an implicit link has made no report
 		for e := range l.member.consumer.Deliveries {
 			if e.State == dispatch.Sent && !l.report.holds(e) {
-				// This leader sent it in an earlier session, and the router does not have it.
+				// This leader sent the message in an earlier session, but the router does not have the delivery.
 				lm.dispatcher.returned(c, e)
 				core.Lost(e)
 			}
@@ -81,11 +88,12 @@ func (lm *linkManager) reconcile(l *link) {
 	lm.load(l, unknown)
 }
 
-// applyReport tells the core what a link's router has reported about one message.
+// applyReport passes the router's report about one message to the core.
 func (lm *linkManager) applyReport(l *link, e *dispatch.Entry) {
 	switch {
 	case l.report.holds(e):
-		// If it is not Waiting, the link has it already, or another link has got it since the router was taken for dead.
+		// If e is not Waiting, either l already has the message, or the router was presumed dead and another link got the
+		// message.
 		if e.State == dispatch.Waiting {
 			lm.adopt(l, e)
 		}
@@ -101,7 +109,7 @@ func (lm *linkManager) adopt(l *link, e *dispatch.Entry) {
 	e.GapTicket = l.cursor.gaps.Adopt(u.GetGapAfter(), u.GetGapVersion())
 }
 
-// appendIfUnknown appends seq if it is in the backlog and may have been dispatched, but has no entry.
+// appendIfUnknown appends seq if the message is in the backlog and may have been dispatched, but has no entry.
 func (lm *linkManager) appendIfUnknown(unknown []uint64, c *cursor, seq uint64) []uint64 {
 	if seq <= c.maxDispatchedSeq() && c.find(seq) == nil && !lm.machine.IsSettled(c.sub, seq) {
 		return append(unknown, seq)
@@ -114,7 +122,7 @@ func (lm *linkManager) appendEarlyUnknown(unknown []uint64, l *link) []uint64 {
 	for _, m := range l.earlyOutcomes[l.earlyChecked:] {
 		for i := range m.Items {
 			if m.Items[i].Flags&rpc.FlagLate != 0 {
-				continue // the link does not hold this message, and must not adopt it
+				continue // the link does not hold the message of a late outcome, and must not adopt it
 			}
 			if seq := m.Items[i].Seq; l.report.unacked[seq] == nil && !l.report.refused[seq] {
 				unknown = lm.appendIfUnknown(unknown, l.cursor, seq)
@@ -148,7 +156,7 @@ func (lm *linkManager) load(l *link, unknown []uint64) {
 				return
 			}
 			if l.state == linkLoading && c.feed.id != feed {
-				lm.load(l, unknown) // the cursor has moved, so its old topic may have deleted the messages
+				lm.load(l, unknown) // the cursor has moved, and the old feed may have deleted the messages
 				return
 			}
 			lm.loaded(l, messages, old)
@@ -165,17 +173,17 @@ func (lm *linkManager) loaded(l *link, messages []message.Message, old message.O
 	for i := range messages {
 		m := &messages[i]
 		if c.find(m.Seq) == nil && lm.machine.IsSettled(c.sub, m.Seq) {
-			continue // it has left the backlog during the read
+			continue // the message left the backlog during the read
 		}
 		e := lm.dispatcher.track(c, m)
 		isReported := l.report.unacked[m.Seq] != nil || l.report.refused[m.Seq]
 		if isReported {
 			lm.applyReport(l, e)
 		} else if e.State == dispatch.Waiting {
-			lm.adopt(l, e) // the link has sent an outcome for it
+			lm.adopt(l, e) // the link has sent an early outcome for the message
 		}
 	}
-	// An outcome that arrived during the read may be for another unknown message. Without an entry it would be
+	// An outcome that arrived during the read may be for another unknown message. Without an entry, the outcome would be
 	// acknowledged but not committed.
 	if unknown := lm.appendEarlyUnknown(nil, l); len(unknown) > 0 {
 		lm.load(l, unknown)

@@ -13,13 +13,12 @@ import (
 // replyFunc completes a request with a response or an error. It must be called exactly once, on any goroutine.
 type replyFunc = func(response proto.Message, err error)
 
-// Handle serves a request to the shard's leader; pass it to rpc.Hub.Handle. It never blocks. A replica that does not
-// lead replies with an *rpc.NotLeaderError.
+// Handle serves a request to the shard's leader, and never blocks. Pass Handle to rpc.Hub.Handle. A replica that does not lead
+// replies with an *rpc.NotLeaderError.
 func (l *Leader) Handle(_ string, req proto.Message, reply replyFunc) {
 	l.loop.Do(func(s loop.State) { s.(*leaderState).serve(req, reply) }, func(err error) { reply(nil, err) })
 }
 
-// serve passes a request to its component.
 func (s *leaderState) serve(req proto.Message, reply replyFunc) {
 	switch req := req.(type) {
 	case *pb.UpdateCursorsRequest:

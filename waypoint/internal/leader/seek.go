@@ -15,9 +15,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// seeker moves cursors to another position (pb.SeekRequest). A request is decided afresh on the applied state until it
-// can be carried out in one command, which has no publishes, so the new backlog is known exactly. Before that it may
-// wait for the backfill of its topic, or for its pending dead letters and transactions.
+// seeker moves cursors to another position (pb.SeekRequest). A seek takes effect in a single command without publishes, so that
+// the new backlog is known exactly. Before that, a request may have to wait for the subscription's pending dead letters and
+// transactions, or for a backfill, which extends the feed backward from the history. After each wait, the request is decided
+// afresh on the applied state.
 type seeker struct {
 	*env
 	dispatcher  *dispatcher
@@ -29,7 +30,8 @@ type seeker struct {
 	pending  []*seekJob // to be decided in the next batch
 	proposed []*seekJob
 
-	// hadTurn is set from a seek until a batch has been open to publishes. Continual seeks would otherwise stop them (G15).
+	// hadTurn is set from a seek until a batch has been open to publishes, so that continual seeks cannot starve publishers
+	// (G15).
 	hadTurn bool
 }
 
@@ -39,10 +41,10 @@ type seekJob struct {
 	start    model.Start // a relative time is made absolute when the request arrives
 	deadline time.Time
 	reply    replyFunc
-	response *pb.SeekResponse // set once it is proposed
+	response *pb.SeekResponse // set once the seek is proposed
 }
 
-// seekTimeout bounds a request, so that it does not take effect long after its caller has timed out, and so that a refusal
+// seekTimeout bounds a request, so that a seek does not take effect long after the caller has timed out, and so that a refusal
 // arrives while the caller still waits. A retry continues where the backfill has stopped.
 const seekTimeout = rpc.AttemptTimeout - 2*time.Second
 
@@ -85,18 +87,18 @@ func (s *seeker) collect(b *batch.Batch, publishesWait bool) {
 	}
 }
 
-// decide responds to a request, adds it to the batch, or makes it wait. If it returns an error it has done none of
-// that.
+// decide responds to a request, adds the seek to the batch, or makes the request wait. If decide returns an error, the caller
+// must reply.
 func (s *seeker) decide(b *batch.Batch, job *seekJob) error {
 	cur, ok := s.machine.Cursor(job.Sub)
 	switch {
 	case !ok:
 		return errNoCursor(job.Sub)
 	case cur.Seeks > 0 && cur.LastSeekID == job.Id && !job.DryRun:
-		job.reply(replay.Result(&cur, new(pb.SeekResponse)), nil) // a retry
+		job.reply(replay.Result(&cur, new(pb.SeekResponse)), nil) // a retry of a seek that has taken effect
 		return nil
 	case cur.Seeks != job.Seeks:
-		// The request carries the number of seeks that its caller saw, as a compare-and-set.
+		// The request carries the number of seeks that the caller saw, as a compare-and-set.
 		return rpc.Errorf(amqp.ErrCondPreconditionFailed,
 			"another seek has moved subscription %q meanwhile; check its position and repeat", cur.Name)
 	}
@@ -106,7 +108,7 @@ func (s *seeker) decide(b *batch.Batch, job *seekJob) error {
 		return err
 	}
 	if target.NeedsBackfill(after) {
-		// The position is in the retained history, but before the first message of the cursor's own topic.
+		// The position is in the retained history, but before the first message of the cursor's own feed.
 		return s.awaitBackfill(job, target, after)
 	}
 	to, response, err := target.Plan(job.start, after)
@@ -124,12 +126,12 @@ func (s *seeker) decide(b *batch.Batch, job *seekJob) error {
 			return nil
 		}
 		if stall, isStuck := s.deadLetters.stall(c.sub); isStuck {
-			// Pausing the subscription would not help.
+			// The error below advises pausing the subscription, which would not help here.
 			return rpc.Errorf("amqp:resource-locked", "subscription %q cannot seek until its dead letters have been moved: %s", cur.Name, stall.Detail)
 		}
 		return rpc.Errorf("amqp:resource-locked", "subscription %q %s; pause it, and repeat when that has ended", cur.Name, reason)
 	}
-	// Dispatch stops until the seek is applied, so that Delivered covers every message that was sent before it.
+	// Stop dispatch until the seek is applied, so that Seek.Delivered covers every message that was sent before the seek.
 	s.dispatcher.marks.fence(b, c, 0)
 	seek := shard.Seek{Sub: cur.Sub, ID: job.Id, To: to, Delivered: max(c.maybeSeen, c.maxSent), Adjusted: target.Adjusted}
 	seek.GapCause = target.GapCause
@@ -140,7 +142,8 @@ func (s *seeker) decide(b *batch.Batch, job *seekJob) error {
 	return nil
 }
 
-// awaitBackfill decides a request again when its topic has been extended toward the position after.
+// awaitBackfill starts extending the cursor's feed backward toward the target position, which is the parameter after. When the
+// backfill has ended, the request is queued to be decided again, unless the backfill has failed.
 func (s *seeker) awaitBackfill(job *seekJob, target *replay.Target, after uint64) error {
 	if err := target.CheckBackfill(); err != nil {
 		return err
@@ -181,7 +184,7 @@ func (s *seeker) applied() {
 	s.backfill.Applied()
 	for _, job := range s.proposed {
 		cur, ok := s.machine.Cursor(job.Sub)
-		// A seek that takes effect raises the count.
+		// A seek that takes effect increments Cursor.Seeks.
 		if !ok || cur.Seeks == job.Seeks {
 			job.reply(nil, &rpc.UnavailableError{Text: "the shard has skipped the seek"})
 			continue

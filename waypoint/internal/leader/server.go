@@ -7,7 +7,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// session is a session with one router's store client, and the state of its publishes and links.
+// session is a session with one router's store client, together with the state of the router's publishes and links.
 type session struct {
 	*peer.Session
 	stream *ingest.Stream
@@ -42,7 +42,7 @@ func (v *server) open(conn peer.Conn, hello *pb.Hello) *session {
 
 func (v *server) receive(s *session, messages []rpc.Message) {
 	if s.stream.Charge(messages) > v.state.cfg.InboxBytes {
-		// The client has ignored its own window. It must not be able to exhaust this node's memory.
+		// The store client has ignored its publish window. Abort the session before the queue exhausts this node's memory.
 		s.Abort("too many queued publishes")
 		v.close(s)
 		return

@@ -13,7 +13,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// This file translates the state of dispatch for operators.
+// This file derives statistics and stalls from the dispatch state. A stall tells operators why messages are not being delivered.
 
 // unacked returns the number of unacknowledged deliveries of all subscriptions.
 func (d *dispatcher) unacked() (n int) {
@@ -23,7 +23,7 @@ func (d *dispatcher) unacked() (n int) {
 	return n
 }
 
-// heldBy returns what a user's cursors hold of the DispatchBudget.
+// heldBy returns the bytes of the DispatchBudget that a user's cursors hold.
 func (d *dispatcher) heldBy(user string) (bytes int64) {
 	for _, c := range d.cursors {
 		if c.payer == user {
@@ -62,7 +62,7 @@ func (c *cursor) addStats(s *pb.CursorStats) {
 	}
 	for _, m := range c.members {
 		if m.link == nil || m.link.implicit {
-			// An implicit link ended before its session began, so it is not a consumer.
+			// An implicit link ended before the session began, and so is not a consumer.
 			continue
 		}
 		s.Consumers++
@@ -80,7 +80,7 @@ func (c *cursor) addStats(s *pb.CursorStats) {
 	slices.Sort(s.ActiveNodes)
 }
 
-// diagnosable yields the subscriptions whose stalls do not follow from the state machine alone.
+// diagnosable yields the subscriptions whose stalls cannot be derived from the state machine alone.
 func (d *dispatcher) diagnosable(yield func(sub uint64) bool) {
 	for c := range d.active {
 		if c.hasDiagnosis() && !yield(c.sub) {
@@ -97,14 +97,14 @@ type diagnosis struct {
 	dispatch.Explanation
 	clock   clustertime.Clock
 	cursor  *cursor
-	backlog uint64 // messages
+	backlog uint64 // the number of messages in the backlog
 }
 
-// stalls explains why the messages of a backlog are not being sent, the most specific reason first. A cursor that is
-// sending, or is blocked only briefly, has none but a slow consumer.
+// stalls explains why the messages of a backlog are not being sent, the most specific reason first. A cursor that is sending, or
+// is blocked only briefly, has no stall other than a slow consumer.
 //
-// c may be nil. awaitingRouter means that a router may
-// hold deliveries of the shared cursor, and has not reported them since a leader change or the loss of its session.
+// c may be nil. awaitingRouter means that a holder of the shared cursor has not reported its deliveries since a leader change or
+// the loss of a session.
 func (d *dispatcher) stalls(c *cursor, backlog uint64, awaitingRouter bool) []*pb.Stall {
 	if c == nil || backlog == 0 {
 		return nil
@@ -121,9 +121,9 @@ func (d *dispatcher) stalls(c *cursor, backlog uint64, awaitingRouter bool) []*p
 	waitsForOrder := x.Ordered || c.core.HasGroups()
 	switch {
 	case c.isAttaching() || inspect.PauseEnd(d.cfg.Raft, c.status) != 0:
-		// The cursor is not expected to send, so its lack of credit is no stall.
+		// The cursor is not expected to send, so a lack of credit is not a stall.
 	case x.Obstacle == dispatch.Stalled:
-		// A consumer has credit and room, but its router has no memory for more deliveries.
+		// A consumer has credit and room in its window, but the router has no memory for more deliveries.
 		stalls = append(stalls, &pb.Stall{Reason: rpc.StallSlowReader})
 	case awaitingRouter && (!c.core.IsReconciled() || (waitsForOrder && x.Obstacle != dispatch.NoObstacle)):
 		// The absent router may hold old messages, or the groups that the present consumers wait for.
@@ -162,7 +162,7 @@ func (c *cursor) hasOverdueLink() bool {
 	return false
 }
 
-// isAttaching reports whether none of the cursor's links is attached yet, or any more.
+// isAttaching reports whether none of the cursor's links is in linkAttached, because all are attaching or detaching.
 func (c *cursor) isAttaching() bool {
 	for _, m := range c.members {
 		if m.link != nil && m.link.state == linkAttached {
@@ -180,8 +180,8 @@ func (x *diagnosis) idleConsumerStalls() []*pb.Stall {
 		stalls = append(stalls, &pb.Stall{Reason: rpc.StallMemory, Count: uint64(c.core.Waiting()), Size: uint64(c.charge.Total)})
 	}
 	stalls = append(stalls, x.byTime(rpc.StallBackoff, x.Backoff))
-	// An ordered cursor has one group. If its next message is available but not taken, another consumer still has the
-	// group.
+	// An ordered cursor has one message group. If the group's next message is available but not taken, another consumer still
+	// owns the group.
 	isHandover := x.Ordered && x.Grouped.Seq != 0
 	if !x.Ordered && x.Grouped.Seq != 0 {
 		stalls = append(stalls, x.count(rpc.StallReserved, rpc.DetailGroup, x.Grouped))
@@ -212,8 +212,8 @@ func (x *diagnosis) unacked(reason string) *pb.Stall {
 	return s
 }
 
-// slowConsumer describes the consumer that is most likely to be hung, or returns nil. The other reasons miss it while
-// further consumers keep the subscription moving.
+// slowConsumer describes the consumer that is most likely to be hung, or returns nil. The other stalls do not reveal a hung
+// consumer while the remaining consumers make progress.
 func (x *diagnosis) slowConsumer() *pb.Stall {
 	core := x.cursor.core
 	e, since := core.SlowestDelivery()
@@ -226,7 +226,7 @@ func (x *diagnosis) slowConsumer() *pb.Stall {
 	}
 }
 
-// count returns the stall for a tally, or nil if it is empty.
+// count returns the stall for a tally, or nil if the tally is empty.
 func (x *diagnosis) count(reason, detail string, t dispatch.Tally) *pb.Stall {
 	if t.Count == 0 {
 		return nil
@@ -234,7 +234,7 @@ func (x *diagnosis) count(reason, detail string, t dispatch.Tally) *pb.Stall {
 	return &pb.Stall{Reason: reason, Detail: detail, Count: uint64(t.Count), Seq: t.Seq}
 }
 
-// byTime is count for messages that wait until a certain time.
+// byTime is like count, for messages that wait until a certain time.
 func (x *diagnosis) byTime(reason string, t dispatch.Tally) *pb.Stall {
 	s := x.count(reason, "", t)
 	if s != nil {
@@ -271,7 +271,7 @@ func (x *diagnosis) tooLarge() *pb.Stall {
 	return s
 }
 
-// held describes the messages that wait behind failing ones, or returns nil if there are none.
+// held describes the messages that wait behind failing messages, or returns nil if there are none.
 func (x *diagnosis) held() *pb.Stall {
 	h := x.cursor.hold(x.backlog)
 	if h.Waiting == 0 {

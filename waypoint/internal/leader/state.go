@@ -22,7 +22,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// leaderState is the leader's in-memory state for one epoch. It and its components belong to the loop's goroutine.
+// leaderState is the leader's in-memory state for one epoch. Only the loop's goroutine may use the state and its components.
 type leaderState struct {
 	*env
 
@@ -53,7 +53,7 @@ type leaderState struct {
 	redeliverer  *droplog.Redeliverer
 	inspector    *inspector
 
-	batch       batch.Batch           // being built or in flight; reused
+	batch       batch.Batch           // the batch that is being built or is in flight; reused
 	linger      batch.Linger          // delays the next batch
 	timeline    *clustertime.Timeline // as last passed to Machine.Reschedule
 	nextTick    time.Time
@@ -80,7 +80,7 @@ func newLeaderState(e *env) *leaderState {
 	return s
 }
 
-// wireDelivery creates the components that send messages and settle them.
+// wireDelivery creates the components that send and settle messages.
 func (s *leaderState) wireDelivery() *cursorPort {
 	e := s.env
 	s.feeds = newFeedTable(e)
@@ -202,8 +202,7 @@ func (s *leaderState) End(reason string) {
 // Step implements loop.State.
 func (s *leaderState) Step() time.Duration {
 	if timeline := s.cfg.Raft.Timeline(); timeline != s.timeline {
-		// The mapping from wall time to elapsed time has changed, and with it the deadlines that are given in wall
-		// time.
+		// The mapping from wall time to elapsed time has changed, so recompute the deadlines that are given in wall time.
 		s.timeline = timeline
 		s.machine.Reschedule(timeline)
 		s.dispatcher.timelineChanged()
@@ -219,8 +218,8 @@ func (s *leaderState) Step() time.Duration {
 	linger := s.linger.Remaining(now)
 	if !s.epoch.Proposing() && linger == 0 {
 		if s.dispatcher.evicted {
-			// The last batch stopped some cursors while it dropped messages from their backlogs. Serve them now.
-			// The next batch may stop them again, so a subscription that stays at its limit would get nothing.
+			// The last batch stopped some cursors in order to evict messages. Serve those cursors before the next batch can stop
+			// them again. Otherwise a subscription that stays at its limit would get no deliveries.
 			s.dispatcher.evicted = false
 			s.dispatcher.run()
 		}
@@ -237,29 +236,30 @@ func (s *leaderState) Step() time.Duration {
 		// The result of the command wakes the loop. No expiry scan can run before then.
 		return min(s.nextTick.Sub(now), s.dispatcher.timers.untilNext())
 	case linger > 0:
-		// All other work for a batch waits too. A command of its own would make the publishers miss a commit.
+		// All other work for a batch waits too, because a separate command would make the publishers miss a commit.
 		return min(linger, s.dispatcher.timers.untilNext())
 	case s.dispatcher.needsBatch() || s.deadLetters.hasPending() || s.ingest.HasAborts():
-		return 0 // no incoming message would start the batch that these wait for
+		return 0 // no incoming message would start the batch that these components need
 	}
 	return min(s.nextTick.Sub(now), s.limiter.UntilNextExpiry(), s.dispatcher.timers.untilNext())
 }
 
-// buildBatch lets each component add its operations to the next command. No command is in flight, so the state machine
-// is the one that the command will be applied to. The order matters, because later steps decide on the backlogs as
-// earlier steps leave them (Batch.Changes), and get what is left of the size limit.
+// buildBatch lets each component add operations to the next command. No command is in flight, so the components see exactly the
+// state that the command will be applied to. The order matters, because later steps see the backlogs as earlier steps leave them
+// (Batch.Changes), and get only the remainder of the size limit.
 func (s *leaderState) buildBatch(b *batch.Batch) {
 	s.idleQueues.openHeld()
 	s.ingest.CollectStreamOps(b)
 	s.control.collectCursorUpdates(b)
 
-	// Attaches come first because they replay the outcomes that waited for them. Departures come last because a link
-	// detaches only with all of its outcomes, and a delivery with an outcome is not interrupted.
+	// Attaches come first, because an attach queues the link's early outcomes. Departures come last, because a link detaches only
+	// once all its outcomes are collected, and a delivery with an outcome is not interrupted.
 	s.links.collectAttaches(b)
 	s.outcomes.collect(b)
 	s.links.collectDepartures(b)
 
-	// Nothing else may drop messages while dead letters are pending, or it could drop one that should be moved.
+	// While the scan for dead letters is unfinished, no other component may drop messages, because a message that should be moved
+	// could be dropped instead.
 	s.deadLetters.collect(b)
 	mayDrop := !s.deadLetters.hasPending()
 	if mayDrop {
@@ -278,25 +278,25 @@ func (s *leaderState) buildBatch(b *batch.Batch) {
 	s.pruner.Collect(b)
 	s.trimmer.Collect(b)
 
-	// Publishes must see which uploads and deduplication pages the command deletes. They stay out of a command that
-	// changes subscriptions or limits, because admission would use stale state.
+	// Publishes must see which uploads and deduplication pages the command deletes. A command that changes subscriptions or
+	// limits takes no publishes, because admission would use stale state.
 	s.ingest.CollectCleanup(b)
 	if !s.ingest.WaitsForLogSpace() {
 		if mayDrop && !b.ChangesSubscriptions() {
-			// Both predict the positions of their messages, so they take turns.
+			// Redeliveries and publishes both predict the positions of new messages, and so cannot share a batch.
 			if !s.redeliverer.Collect(b, s.ingest.HasPublishes()) {
 				s.ingest.CollectPublishes(b)
 			}
 		}
-		s.ingest.CollectParts(b) // after publishes, because a first part takes a seq that admission has not projected
+		s.ingest.CollectParts(b) // after publishes, because an upload's first part takes a seq that admission has not predicted
 	}
 	s.transactions.CollectEnds(b)
 	s.dispatcher.marks.collect(b)
 	s.dispatcher.collectClock(b)
 }
 
-// batchApplied lets each component act on the applied command. Backlog changes come before new messages and new links,
-// so that those find the cursors up to date, and requests are answered last.
+// batchApplied lets each component act on the applied command. Backlog changes come first, so that the cursors are up to date for
+// new messages and new links. Requests are answered last.
 func (s *leaderState) batchApplied(b *batch.Batch, res *shard.Result) {
 	s.ingest.StreamsOpened(res)
 	s.feeds.applied(&b.Cmd)
@@ -318,13 +318,13 @@ func (s *leaderState) batchApplied(b *batch.Batch, res *shard.Result) {
 	s.backpressure.Update()
 }
 
-// propose builds a batch and proposes it unless it is empty.
+// propose builds a batch, and proposes the batch unless it is empty.
 func (s *leaderState) propose() {
 	b := &s.batch
 	b.Reset()
 	s.buildBatch(b)
 	if b.Cmd.Empty() {
-		// The state already is what the requests ask for.
+		// The requests need no change of state, so answer without a command.
 		s.deadLetters.applied()
 		s.control.applied(b, new(shard.Result))
 		return
@@ -335,7 +335,8 @@ func (s *leaderState) propose() {
 	s.epoch.Propose(data, func(result any) {
 		took := s.epoch.Now().Sub(start)
 		s.metrics.BatchApplied(took)
-		// Waiting is useless unless the next batch has room for these publishers beside those that are queued.
+		// Lingering is useless unless the next batch has room for these publishers' next messages as well as the queued
+		// publishes.
 		if hasRoom := int64(size)+s.ingest.QueuedBytes() < int64(s.cfg.CommandBytes); hasRoom {
 			s.linger.Applied(s.epoch.Now(), took, s.ingest.ProposedItems())
 		}
@@ -358,7 +359,8 @@ func (s *leaderState) proposalApplied(b *batch.Batch, result any) {
 	s.batchApplied(b, res)
 	b.Reset() // release the payloads
 
-	// A fault means that this leader's view disagrees with the state machine, so it is rebuilt.
+	// A fault means that this leader's in-memory state disagrees with the state machine. Restarting the epoch rebuilds that
+	// state.
 	for _, f := range res.Faults {
 		s.metrics.Faults.Inc()
 		s.log.Error("the state machine skipped an operation", "op", f.Op, "item", f.Item, "subscription", f.Sub, "reason", f.Reason)
@@ -368,8 +370,8 @@ func (s *leaderState) proposalApplied(b *batch.Batch, result any) {
 	}
 }
 
-// scanIntervalPerCursor spaces out the work that visits every active cursor, so that it takes a small share of the loop's time
-// however many there are. It is every tick up to 4,000 cursors, and every 5 s with 100,000.
+// scanIntervalPerCursor spaces out the work that visits every active cursor, so that the work takes a small share of the loop's
+// time however many cursors there are. The work runs on every tick with up to 4,000 cursors, and every 5 s with 100,000.
 const scanIntervalPerCursor = 50 * time.Microsecond
 
 func (s *leaderState) tick() {

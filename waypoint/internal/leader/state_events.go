@@ -5,7 +5,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// These methods broadcast an event to the components that it concerns.
+// Each method in this file passes an event to the affected components.
 
 func (s *leaderState) sessionClosed(closed *session) {
 	s.ingest.SessionClosed(closed.stream)
@@ -33,10 +33,10 @@ func (s *leaderState) diskLimitChanged(cur *shard.Cursor) {
 	s.trimmer.Watch(cur.Feed)
 }
 
-// cursorSought is called with a cursor as a seek has left it.
+// cursorSought is called after a seek, with the cursor's new state.
 func (s *leaderState) cursorSought(cur *shard.Cursor) {
 	s.dispatcher.restart(s.dispatcher.find(cur.Sub), cur, s.deadLetters.moveDropped)
-	s.limiter.CursorDeleted(cur.Sub) // it is no longer suspended
+	s.limiter.CursorDeleted(cur.Sub) // the seek has ended any suspension
 	for cause, dropped := range cur.Causes {
 		s.alarms.CountDropped(cur.Sub, model.Cause(cause), dropped.Messages)
 	}
@@ -45,7 +45,7 @@ func (s *leaderState) cursorSought(cur *shard.Cursor) {
 	s.trimmer.Watch(cur.Feed)
 }
 
-// cursorRebound is called with a cursor before and after it has got another view, and possibly another topic.
+// cursorRebound is called after a rebind has given a cursor another view, and possibly another feed.
 func (s *leaderState) cursorRebound(before, after *shard.Cursor) {
 	t := s.feeds.open(after.Feed)
 	t.view = after.View
@@ -59,7 +59,7 @@ func (s *leaderState) cursorRebound(before, after *shard.Cursor) {
 	s.trimmer.Watch(after.Feed)
 }
 
-// cursorDeleted is called with a cursor as it was before it was deleted.
+// cursorDeleted is called after a deletion, with the cursor's last state.
 func (s *leaderState) cursorDeleted(cur *shard.Cursor) {
 	s.limiter.CursorDeleted(cur.Sub)
 	s.lastValues.Update(cur.Sub)

@@ -14,16 +14,16 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// statusNotifier sends subscribers the status of their subscription when it has changed significantly, at most once per
-// statusInterval. It tracks changes per topic, so a publish costs the same however many subscriptions there are.
+// statusNotifier sends subscribers the status of their subscription when the status has changed significantly, at most once per
+// statusInterval. Changes are tracked per feed, so the cost of a publish does not depend on the number of subscriptions.
 type statusNotifier struct {
 	*env
-	dirty []*feed // have links, and backlogs that may have changed
+	dirty []*feed // feeds that have links, and whose backlogs may have changed
 }
 
 const statusInterval = time.Second
 
-// statusReport is the status that a cursor's links were last sent.
+// statusReport is the status that was last sent to a cursor's links.
 type statusReport struct {
 	last    *pb.SubscriptionStatus
 	sentAt  time.Time
@@ -51,7 +51,7 @@ func (n *statusNotifier) tick(findCursor func(sub uint64) *cursor) {
 			}
 			switch report := &c.report; {
 			case report.reading || !n.significant(c, cmp.Or(report.last, new(pb.SubscriptionStatus))):
-				// An update is under way, or none is needed.
+				// An update is in progress, or none is needed.
 			case n.epoch.Now().Sub(report.sentAt) < statusInterval:
 				n.markDirty(t) // try again at the next tick
 			default:
@@ -80,14 +80,14 @@ func (n *statusNotifier) significant(c *cursor, last *pb.SubscriptionStatus) boo
 		}
 	}
 	if c.forwards {
-		// A rejected message changes no gap here, but does at the other cluster.
+		// A rejected message causes no gap in this cluster, but does cause a gap in the cluster that the rule forwards to.
 		cur, _ := n.machine.Cursor(c.sub)
 		return last.Dropped != cur.Dropped.Messages
 	}
 	if c.end == noEnd {
 		return false
 	}
-	cur, _ := n.machine.Cursor(c.sub) // while it is suspended, its gap grows without a new version
+	cur, _ := n.machine.Cursor(c.sub) // the gap of a suspended subscription grows without a new version
 	return differs(last.Dropped, cur.Dropped.Messages)
 }
 
@@ -138,17 +138,17 @@ func (n *statusNotifier) attached(c *cursor, m *member, old message.Oldest) *pb.
 	return m.withRole(status)
 }
 
-// edited sends the links their subscription's new address or sharing, ahead of any further delivery.
+// edited sends the subscription's new address or sharing to the links, ahead of any further delivery.
 func (n *statusNotifier) edited(c *cursor) {
 	n.send(c, message.Oldest{})
-	c.report.last = nil // the next update has the age of the backlog
+	c.report.last = nil // force another update, which includes the age of the backlog
 	n.markDirty(c.feed)
 }
 
-// roleChanged tells a member's client that it has become active, or stands by.
+// roleChanged notifies a member's client that the consumer has become active or a standby.
 func (n *statusNotifier) roleChanged(c *cursor, m *member) {
 	m.sendStatus(n.status(c, message.Oldest{}))
-	c.report.last = nil // the next update has the age of the backlog
+	c.report.last = nil // force another update, which includes the age of the backlog
 	n.markDirty(c.feed)
 }
 
@@ -166,7 +166,6 @@ func (m *member) withRole(s *pb.SubscriptionStatus) *pb.SubscriptionStatus {
 	return s
 }
 
-// status returns the cursor's current status.
 func (n *statusNotifier) status(c *cursor, old message.Oldest) *pb.SubscriptionStatus {
 	cur, _ := n.machine.Cursor(c.sub)
 	status := &pb.SubscriptionStatus{

@@ -12,14 +12,15 @@ type wakeTimers struct {
 	clock clustertime.Clock
 	wake  func(*cursor)
 
-	waiting map[*cursor]struct{} // those with cursor.wakeAt set
+	waiting map[*cursor]struct{} // the cursors with cursor.wakeAt set
 	next    int64                // when to call fire; valid unless waiting is empty
 }
 
 // timerResolution is the minimum time in milliseconds between two passes over the waiting cursors.
 const timerResolution = 5
 
-// set wakes c at the given time, unless an earlier one is set. A cursor that wakes must set its timer again.
+// set arranges for c to be woken at the given time, unless an earlier time is already set. Each cursor has a single timer, so a
+// cursor that wakes must set the timer again.
 func (t *wakeTimers) set(c *cursor, at int64) {
 	if c.wakeAt != 0 && c.wakeAt <= at {
 		return
@@ -31,7 +32,7 @@ func (t *wakeTimers) set(c *cursor, at int64) {
 	t.waiting[c] = struct{}{}
 }
 
-// fire wakes the cursors whose time has come.
+// fire wakes the cursors whose timers have expired.
 func (t *wakeTimers) fire() {
 	if len(t.waiting) == 0 || t.clock.Now() < t.next {
 		return
@@ -57,7 +58,7 @@ func (t *wakeTimers) fireAll() {
 	t.next = 0
 }
 
-// untilNext returns how long the loop may sleep before it calls fire.
+// untilNext returns how long the loop may sleep before calling fire.
 func (t *wakeTimers) untilNext() time.Duration {
 	if len(t.waiting) == 0 {
 		return time.Second

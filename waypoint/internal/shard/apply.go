@@ -8,8 +8,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// applyContext holds the state of applying one command. Operations change memory and mark cursors, topics and streams
-// as dirty. Each dirty record is written once, at the end of the command.
+// applyContext holds the state of applying one command. Operations change memory and mark cursors, feeds and streams as dirty.
+// Each dirty record is written once, at the end of the command.
 type applyContext struct {
 	m      *Machine
 	batch  batch
@@ -22,9 +22,9 @@ type applyContext struct {
 	sources    []*source        // dirty
 	spanPages  []spanPage       // dirty; a page may be listed more than once
 	stored     []storedMessage  // messages stored by this command, in seq order
-	targets    []target         // of the current publish
-	committing bool             // the last numbered publish or transaction was a part that commits
-	partTails  partsList        // the uploads of that part that its publishes have not taken yet
+	targets    []target         // the feeds that store the current publish
+	committing bool             // The last numbered publish or transaction was a transaction part that commits.
+	partTails  partsList        // The uploads of the committing part that no publish has claimed yet.
 
 	// Scratch space.
 	key, upper, value []byte
@@ -44,8 +44,8 @@ func (ac *applyContext) begin(m *Machine, b batch, result *Result) {
 	ac.lastBefore = m.last
 }
 
-// run applies the operations of c in the order of its fields. The order matters, because each operation sees the
-// effects of the earlier ones and the leader relies on that. For example, Evict can drop what Publish has just stored.
+// run applies the operations of c in the order of Command's fields. The leader relies on each operation seeing the effects of the
+// earlier operations. For example, Evict can drop a message that Publish has just stored.
 func (ac *applyContext) run(c *Command) {
 	for i, x := range c.Fork {
 		ac.extendFork(i, x)
@@ -102,7 +102,8 @@ func (ac *applyContext) run(c *Command) {
 	}
 	if len(c.Publish) > 0 {
 		ac.result.Publish = make([]PublishResult, len(c.Publish))
-		// A wide transaction stores 100,000 records. Growing to that size in steps would allocate five times as much.
+		// Allocate once. A transaction to many feeds can store 100,000 records, and growing the slice to that size in steps would
+		// allocate five times as much.
 		ac.stored = slices.Grow(ac.stored, maxRecords(c.Publish))
 	}
 	for i := range c.Publish {
@@ -163,7 +164,8 @@ func (ac *applyContext) end() {
 	each(ac.sources, ac.writeSource)
 	ac.sources = nil
 	ac.writeSpanPages()
-	// The next command reuses the slices. Their old elements must not keep deleted cursors, topics and streams alive.
+	// The next command reuses the slices. Clear the elements, so that deleted cursors, feeds and streams can be garbage
+	// collected.
 	clear(ac.cursors)
 	clear(ac.feeds)
 	clear(ac.streams)
@@ -194,13 +196,13 @@ func (ac *applyContext) set(value []byte, kind keyKind, numbers ...uint64) {
 	ac.batch.Set(ac.key, value)
 }
 
-// setReference sets a record that points to a payload in the entry.
+// setReference writes a record that points to a payload in the Raft entry.
 func (ac *applyContext) setReference(p storage.Pointer, value []byte, kind keyKind, first, second uint64) {
 	ac.key = appendKey(ac.key[:0], kind, first, second)
 	ac.batch.SetReference(ac.key, p, value)
 }
 
-// deleteReferences deletes the records of setReference whose second number is in the inclusive range.
+// deleteReferences deletes the records that setReference wrote, for the keys whose second number is in [from, through].
 func (ac *applyContext) deleteReferences(kind keyKind, first, from, through uint64) {
 	ac.key = appendKey(ac.key[:0], kind, first, from)
 	ac.upper = appendKeyAfter(ac.upper[:0], kind, first, through)

@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// createCursor creates a cursor, or accepts an existing one with the same view so that the operation can be retried.
+// createCursor creates a cursor. The operation is idempotent: it also succeeds if the cursor exists with the same view.
 func (ac *applyContext) createCursor(i int, x *CreateCursor) {
 	m := ac.m
 	if c := m.cursors[x.Sub]; c != nil {
@@ -30,28 +30,28 @@ func (ac *applyContext) createCursor(i int, x *CreateCursor) {
 		m.historyCursors = append(m.historyCursors, c)
 		c.truncation.Time = m.time
 	}
-	// The backlog is empty, so it will hold no message older than this command, and nothing in it can expire yet.
+	// The backlog is empty, so no message in the backlog will be older than this command, and nothing can expire yet.
 	m.Expiries.setOldestBound(c, m.time)
 	m.Expiries.park(c, ruleTTL)
 	ac.touch(c, dirtyCursor|dirtyProgress)
 	ac.result.Created = append(ac.result.Created, CreateResult{Sub: x.Sub})
 }
 
-// ensureFeed returns the view's topic, creating it at the shard's last seq if necessary.
+// ensureFeed returns the view's feed. A missing feed is created at the shard's last seq.
 func (ac *applyContext) ensureFeed(view View) *feed {
 	m := ac.m
 	if feed := m.feeds[view]; feed != nil {
 		return feed
 	}
 	m.last.feed++
-	// The totals do not start at zero, so that Prepend can add retained messages below them; see history.go.
+	// The totals start at the size of the histories, so that Prepend can add retained messages below the start; see history.go.
 	feed := newFeed(m.last.feed, view, Position{Seq: m.last.seq, Totals: m.retained()})
 	m.addFeed(feed)
 	ac.touchFeed(feed)
 	return feed
 }
 
-// deleteCursor deletes a cursor. A topic and its messages are deleted with the last cursor.
+// deleteCursor deletes a cursor. Deleting a feed's last cursor also deletes the feed and its messages.
 func (ac *applyContext) deleteCursor(sub uint64) {
 	m := ac.m
 	c := m.cursors[sub]
@@ -104,9 +104,9 @@ func (ac *applyContext) setLimits(x SetLimits) {
 	if c == nil || c.limits == x.Limits {
 		return
 	}
-	// The old limits have decided whether the missed messages are still stored.
+	// The old limits determine whether the messages dropped while suspended are recoverable, so log those drops first.
 	ac.logDroppedWhileSuspended(c, c.feed.head)
-	// The bound depends on the old max-age, so it must be read before the limits change.
+	// The bound depends on the old max-age, so read the bound before the limits change.
 	since := ac.m.Expiries.oldestBound(c)
 	c.limits = x.Limits
 	c.feed.updateHeaps(c)
@@ -136,7 +136,8 @@ func (ac *applyContext) detach(x *Detach) {
 	}
 }
 
-// removeHolder removes the matching holder. If it was the last and mark is nonzero, it lowers the high-water mark.
+// removeHolder removes the matching holder. If no holder remains and mark is nonzero, removeHolder lowers the cursor's high-water
+// mark to mark, but not below the floor.
 func (ac *applyContext) removeHolder(c *cursor, match func(Holder) bool, mark uint64) {
 	i := slices.IndexFunc(c.holders, match)
 	if i < 0 {
@@ -144,7 +145,7 @@ func (ac *applyContext) removeHolder(c *cursor, match func(Holder) bool, mark ui
 	}
 	c.holders = slices.Delete(c.holders, i, i+1)
 	ac.touch(c, dirtyCursor)
-	// While another holder remains, it may have deliveries above the mark that this one reports.
+	// A remaining holder may have deliveries above the mark that the departing holder reports.
 	mayLower := mark != 0 && len(c.holders) == 0
 	if mayLower {
 		c.priorities.lowerMarks(mark)
@@ -205,8 +206,8 @@ type storedMessage struct {
 	at   Position
 }
 
-// evict drops ranges that may include messages of the current command. The leader projected their positions instead of
-// reading them, so they are verified first: a wrong total would corrupt the cursor permanently.
+// evict drops ranges that may include messages of the current command. The leader could not read the positions of these messages
+// and had to project them. evict verifies the projection first, because a wrong total would corrupt the cursor permanently.
 func (ac *applyContext) evict(item int, x *Drop) {
 	if c := ac.m.cursors[x.Sub]; c != nil && len(ac.stored) > 0 {
 		for _, r := range x.Ranges {
@@ -219,10 +220,10 @@ func (ac *applyContext) evict(item int, x *Drop) {
 	ac.drop("Evict", item, x)
 }
 
-// matchesProjection reports whether at is the topic's total at seq. It returns true if seq precedes every message that
-// the current command stored in the topic.
+// matchesProjection reports whether at equals the feed's totals at seq. It returns true if seq precedes every message that the
+// current command stored in the feed.
 func (ac *applyContext) matchesProjection(feed *feed, seq uint64, at Totals) bool {
-	// ac.stored mixes the messages of all topics. Search backward from seq for the last one of this topic.
+	// ac.stored mixes the messages of all feeds. Search backward from seq for the last message of this feed.
 	for i := sort.Search(len(ac.stored), func(i int) bool { return ac.stored[i].at.Seq > seq }) - 1; i >= 0; i-- {
 		if ac.stored[i].feed == feed {
 			return ac.stored[i].at.Totals == at
@@ -237,7 +238,7 @@ func (ac *applyContext) settle(op string, item int, sub uint64, ranges []Range, 
 	if c == nil {
 		return
 	}
-	// This only queues the cursor for writing. The calls below mark the records that they change.
+	// This only queues the cursor for writing. The calls below mark the changed records as dirty.
 	ac.touch(c, 0)
 	floor := c.floor
 	for _, r := range ranges {
@@ -264,14 +265,14 @@ func (ac *applyContext) settle(op string, item int, sub uint64, ranges []Range, 
 		}
 	}
 	if c.floor != floor && c.isHistory() && cause != model.CauseElsewhere {
-		// A history has no gap. It records why it no longer reaches as far back.
+		// A history has no gap. Instead, record why its oldest messages were dropped.
 		c.recordTruncation(cause, ac.m.time)
 	}
 	c.feed.updateHeaps(c)
 	ac.m.Expiries.frontMoved(c)
 }
 
-// markSettled removes a range that subtract returned from the backlog.
+// markSettled removes r from the backlog. r must be a range that cursor.subtract returned.
 func (ac *applyContext) markSettled(c *cursor, r Range) {
 	if r.Before.Messages != c.floor.Totals.Messages {
 		// An unsettled message lies between the floor and r, so the floor cannot move.
@@ -279,10 +280,10 @@ func (ac *applyContext) markSettled(c *cursor, r Range) {
 		ac.pruneFailed(c, merged.From, merged.Through)
 		return
 	}
-	// If no message follows the new floor, it is the topic's head, because subtract normalizes ranges that way.
+	// If no message follows r, the new floor is the feed's head, because cursor.subtract extends such a range to the head.
 	c.floor = r.end()
 	if c.ranges.len() > 0 {
-		// The floor may have reached the first range. It cannot reach a second one, because adjacent ranges are merged.
+		// The floor may have reached the first settled range. It cannot reach a second range, because adjacent ranges are merged.
 		c.floor = ac.rangesOf(c).absorb(c.floor)
 	}
 	ac.pruneFailed(c, 0, c.floor.Seq)
@@ -308,7 +309,7 @@ func (ac *applyContext) pruneFailed(c *cursor, from, through uint64) {
 	}
 }
 
-// ensureFailed returns the entry for a message, creating it if necessary.
+// ensureFailed returns a message's entry in c.failed, and creates the entry if necessary.
 func (m *Machine) ensureFailed(c *cursor, seq uint64) *failedMessage {
 	f := c.failed.get(seq)
 	if f == nil {
@@ -323,7 +324,7 @@ func (ac *applyContext) failDelivery(x *FailDelivery) {
 	c := ac.m.cursors[x.Sub]
 	recordsNothing := x.Count == 0 && x.Failures == 0 && x.RetryAt == 0
 	if c == nil || x.Seq > c.feed.head.Seq || c.settled(x.Seq) || recordsNothing {
-		// Only messages in the backlog have an entry, because settling a message is what removes it.
+		// Only messages in the backlog may have an entry, because an entry is removed when its message is settled.
 		return
 	}
 	f := ac.m.ensureFailed(c, x.Seq)
@@ -364,7 +365,7 @@ func (ac *applyContext) ackGap(x *AckGap) {
 	if c.gap.ack(x.Version) {
 		ac.touch(c, dirtyGap)
 	}
-	// A gap of unknown size has a version too, but it is stored in the cursor's record.
+	// A gap of unknown size also has a version, but is stored in the cursor's record instead of the gap record.
 	if c.unknownGap.cause != 0 && c.unknownGap.version <= x.Version {
 		ac.touch(c, dirtyCursor)
 		c.unknownGap = unknownGap{}

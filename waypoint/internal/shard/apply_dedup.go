@@ -6,16 +6,16 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// recordDedupKey records k as the key of the topic's last message. It starts a new page (see DedupIndex) if window is
-// nonzero or the producer has none.
+// recordDedupKey records k as the key of the feed's last message. It starts a new page (see DedupIndex) if window is nonzero or
+// the producer has no page.
 func (ac *applyContext) recordDedupKey(feed *feed, k *DedupKey, window DedupWindow) {
 	m, seq := ac.m, feed.head.Seq
 	var page *dedupPage
 	if p := feed.keys.producers[k.Producer]; p != nil {
 		page = p.pages[len(p.pages)-1]
 	}
-	// The leader requests a new page for each topic separately, so all topics that share a keySet request one in the same
-	// command. Only the first request starts a page, and the other topics add their keys to that page.
+	// The leader requests a new page for each feed separately, so all feeds that share a keySet request a page in the same
+	// command. Only the first request starts a page, and the other feeds add their keys to that page.
 	startedInThisCommand := page != nil && feed.keys.feeds > 1 && page.number > ac.lastBefore.dedupPage
 	needsNewPage := window != (DedupWindow{}) && !startedInThisCommand
 	if page == nil || needsNewPage {
@@ -30,8 +30,8 @@ func (ac *applyContext) recordDedupKey(feed *feed, k *DedupKey, window DedupWind
 	ac.set(ac.value, keyDedupEntry, page.number, seq)
 }
 
-// isDuplicate reports whether the topic has stored a message with key k for a subscription that still exists. Apply
-// verifies this because the leader may have matched a publish in the same command, whose outcome it could not know.
+// isDuplicate reports whether the feed has stored a message with key k for a subscription that still exists. Apply verifies
+// DecisionDuplicate because the original may be a publish in the same command, whose outcome the leader could not know.
 func (t *feed) isDuplicate(k *DedupKey) bool {
 	if t == nil || k == nil || t.keys.producers[k.Producer] == nil {
 		return false
@@ -51,7 +51,7 @@ func (ac *applyContext) deletePage(page *dedupPage) {
 	ac.deleteAll(keyDedupEntry, page.number)
 }
 
-// releaseKeys deletes the dedup pages of a deleted topic, unless another topic shares them.
+// releaseKeys deletes the dedup pages of a deleted feed, unless another feed shares the keySet.
 func (ac *applyContext) releaseKeys(feed *feed) {
 	feed.keys.feeds--
 	if feed.keys.feeds > 0 {

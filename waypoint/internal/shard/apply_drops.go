@@ -9,10 +9,11 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Adjacent runs merge while their drops lie within one of these periods, which is therefore the precision of their times.
+// Adjacent drop extents merge if all their drops happened within the following period. The period is therefore the precision of
+// the times in a drop log.
 const (
 	extentPeriod          = 10 * time.Second
-	compactedExtentPeriod = time.Hour // once the log has had to shrink
+	compactedExtentPeriod = time.Hour // used when the log must shrink
 )
 
 // ensureDropLog returns the drop log of c, creating it if necessary.
@@ -28,7 +29,8 @@ func (ac *applyContext) deleteDropLog(c *cursor) {
 	if c.drops == nil {
 		return
 	}
-	// Whether an empty log exists depends on restarts, so only its contents may decide what is written.
+	// An empty DropLog may not survive a restart, so replicas can differ in whether c.drops is nil. To keep the replicas
+	// identical, only the log's contents may decide what is written.
 	if c.drops.len() > 0 {
 		ac.deleteAll(keyDropExtent, c.sub)
 		ac.m.trackedBytes.Add(-int64(c.drops.len()) * dropExtentBytes)
@@ -65,9 +67,9 @@ func (ac *applyContext) dropsOf(c *cursor) dropWriter {
 	return dropWriter{ac.m.ensureDropLog(c), ac, c}
 }
 
-// logDrop records messages that c has just dropped.
+// logDrop adds messages that c has just dropped to the drop log.
 func (ac *applyContext) logDrop(c *cursor, r Range, cause model.Cause) {
-	// The end of retention is not a loss.
+	// Only losses are logged. A message that leaves a history has reached the end of its retention, which is not a loss.
 	if !cause.IsLoss() || c.isHistory() || r.After == r.Before {
 		return
 	}
@@ -75,7 +77,8 @@ func (ac *applyContext) logDrop(c *cursor, r Range, cause model.Cause) {
 	c.noteDrop(cause, ac.m.time)
 }
 
-// logDroppedWhileSuspended records what a suspended cursor has missed up to a position. It does nothing for other cursors.
+// logDroppedWhileSuspended logs the messages that c has dropped while suspended, up to a position. It does nothing if c is not
+// suspended.
 func (ac *applyContext) logDroppedWhileSuspended(c *cursor, through Position) {
 	s := &c.suspension
 	if s.cause == 0 || s.logged.Totals == through.Totals {
@@ -86,7 +89,7 @@ func (ac *applyContext) logDroppedWhileSuspended(c *cursor, through Position) {
 	ac.touch(c, dirtyLoss)
 }
 
-// put stores a run, unless it is empty.
+// put stores an extent, unless the extent is empty.
 func (w dropWriter) put(extent DropExtent) {
 	if extent.After == extent.Before {
 		return
@@ -107,7 +110,7 @@ func (w dropWriter) delete(extent DropExtent) {
 	w.ac.delete(keyDropExtent, w.c.sub, extent.From)
 }
 
-// add stores a run, and merges it with its neighbors where it can.
+// add stores an extent, merged with its neighbors where canMerge allows.
 func (w dropWriter) add(extent DropExtent) {
 	tier := &w.tiers[extent.tier()]
 	if next, ok := tier.atOrAfter(extent.From); ok && w.canMerge(extent, next, extentPeriod) {
@@ -119,7 +122,8 @@ func (w dropWriter) add(extent DropExtent) {
 		w.put(extent)
 		return
 	}
-	// Every full subscription extends a run with every batch of publishes, so this overwrites it without a deletion.
+	// This is a hot path: every full subscription grows an extent with every batch of publishes. The key stays the same, so
+	// overwrite the record without deleting it first.
 	merged := mergeExtents(previous, extent)
 	tier.set(merged.From, merged)
 	if extent.State == DropRecoverable {
@@ -128,16 +132,17 @@ func (w dropWriter) add(extent DropExtent) {
 	w.write(merged)
 }
 
-// canMerge reports whether b continues a, and their drops lie within a period.
+// canMerge reports whether b directly follows a with the same cause and state, and all their drops happened within period.
 func (w dropWriter) canMerge(a, b DropExtent, period time.Duration) bool {
 	if a.After != b.Before || a.Cause != b.Cause || a.State != b.State {
 		return false
 	}
 	if a.State == DropRecoverable {
-		// keep-dropped counts from the last drop of a run, so merging keeps the earlier ones for longer.
+		// keep-dropped counts from the last drop of an extent, so merging retains the earlier drops for longer. Limit the extra
+		// time to a tenth of keep-dropped.
 		period = min(period, w.c.limits.KeepDropped()/10)
 	}
-	// The parts of a run that was split can always merge again.
+	// The parts of a split extent keep the original's times, and can always merge again.
 	merged := mergeExtents(a, b)
 	return merged.Last-merged.First <= max(period.Milliseconds(), a.Last-a.First, b.Last-b.First)
 }
@@ -149,8 +154,8 @@ func mergeExtents(a, b DropExtent) DropExtent {
 	return a
 }
 
-// cut removes the part of a run that overlaps r, and returns it. It changes nothing and returns false if r's totals are
-// inconsistent with the run.
+// cut removes and returns the part of an extent that overlaps r. If r's totals are inconsistent with the extent, cut changes
+// nothing and returns false.
 func (w dropWriter) cut(extent DropExtent, r Range) (DropExtent, bool) {
 	before, inside, after := extent, extent, extent
 	inside.Range = extent.intersect(r)
@@ -165,11 +170,12 @@ func (w dropWriter) cut(extent DropExtent, r Range) (DropExtent, bool) {
 	return inside, true
 }
 
-// setState changes the state of the kept messages in r. It returns false if r's totals are inconsistent with the log.
+// setState changes the state of the recoverable messages in r, or of all logged messages in r for DropMoved. It returns false if
+// r's totals are inconsistent with the log.
 func (w dropWriter) setState(r Range, state DropState) bool {
 	next := w.NextRecoverable
 	if state == DropMoved {
-		// An expired message can be a dead letter, although it is never kept.
+		// An expired message is never recoverable, but can still move to a dead-letter queue.
 		next = w.Next
 	}
 	for extent, ok := next(r.From); ok && extent.From <= r.Through; extent, ok = next(extent.Through + 1) {
@@ -188,8 +194,8 @@ func (w dropWriter) setState(r Range, state DropState) bool {
 	return true
 }
 
-// rewind removes the messages that a seek returns to the backlog, and returns their totals. They are all after a position,
-// except for some sorted ranges.
+// rewind removes from the log the messages that a seek returns to the backlog, and returns their totals. These are all messages
+// after the position to, apart from the sorted ranges in except.
 func (w dropWriter) rewind(to Position, except []Range) (removed Totals) {
 	for _, r := range except {
 		removed = removed.Add(w.forget(between(to, r.begin())))
@@ -198,7 +204,7 @@ func (w dropWriter) rewind(to Position, except []Range) (removed Totals) {
 	return removed.Add(w.forget(between(to, w.c.feed.head)))
 }
 
-// forget removes the messages in a range, and returns their totals.
+// forget removes the messages in a range from the log, and returns their totals.
 func (w dropWriter) forget(returned Range) (removed Totals) {
 	if returned.From > returned.Through {
 		return Totals{}
@@ -213,7 +219,8 @@ func (w dropWriter) forget(returned Range) (removed Totals) {
 	return removed
 }
 
-// shrink reduces the log by n runs. It first gives up the precision of times, and then whole runs.
+// shrink reduces the log by n extents. It first merges extents within compactedExtentPeriod, which loses only the precision of
+// the times. If that is not enough, shrink folds the oldest extents, starting with the lowest tier.
 func (w dropWriter) shrink(n uint64) {
 	target := w.len() - int(min(n, math.MaxInt32))
 	for i := range w.tiers {
@@ -237,7 +244,7 @@ func (w dropWriter) shrink(n uint64) {
 	}
 }
 
-// fold replaces a run by adding it to the sum of its cause.
+// fold deletes an extent, and adds its totals to the FoldedDrops of its cause.
 func (w dropWriter) fold(extent DropExtent) {
 	w.delete(extent)
 	w.ac.touch(w.c, dirtyDropSums)
@@ -280,8 +287,8 @@ func (ac *applyContext) editDrops(item int, x *EditDrops) {
 	}
 }
 
-// redeliver appends a copy of a kept message to its topic. It shares the tail of a large message, but not the payload,
-// because storage requires the pointers of a topic to ascend.
+// redeliver appends a copy of a recoverable message to the cursor's feed. The copy shares the tail of a large message. The
+// payload cannot be shared, because storage requires the pointers of a feed to ascend.
 func (ac *applyContext) redeliver(item int, x *Redeliver) {
 	c := ac.m.cursors[x.Copy.Sub]
 	if c == nil {
@@ -306,7 +313,7 @@ func (ac *applyContext) redeliver(item int, x *Redeliver) {
 	ac.appendMessage(c.feed, record, x.Address, storage.NewPointer(ac.result.Index, x.PayloadOffset, x.Payload))
 	ac.copiesOf(c.feed).add(between(begin, c.feed.head))
 	if x.Original.From <= c.feed.earlierEnd.Seq {
-		// The copy may be of an address that a Rebind has removed.
+		// The original predates a Rebind, so the copy may have an address that the Rebind has removed.
 		c.feed.earlierEnd = c.feed.head
 		ac.touchFeed(c.feed)
 	}

@@ -6,7 +6,8 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// appendPart stores a part that continues its upload, and ignores any other. The router resumes from the upload's size.
+// appendPart stores a part if the part continues its upload, and ignores any other part. The router then resumes from the
+// upload's stored size.
 func (ac *applyContext) appendPart(p *Part) {
 	s := ac.m.streams[p.Stream]
 	if s == nil || p.Upload == 0 || len(p.Payload) == 0 {
@@ -19,7 +20,7 @@ func (ac *applyContext) appendPart(p *Part) {
 		// The part repeats stored bytes, or an earlier part is missing.
 		return
 	case !found:
-		// The first part starts the upload. Its parts ID is a seq, so that the ID is never reused.
+		// The first part starts the upload. The parts ID is a seq, so that the ID is never reused.
 		ac.m.last.seq++
 		s.uploads = slices.Insert(s.uploads, i, partsEntry{p.Upload, partsRef{id: ac.m.last.seq}})
 	}
@@ -28,7 +29,7 @@ func (ac *applyContext) appendPart(p *Part) {
 	ac.setProto(u.record(), keyUpload, s.id, u.number)
 }
 
-// writeParts appends data, which is at offset in the entry, to parts.
+// writeParts appends data to parts. offset is the position of data in the Raft entry.
 func (ac *applyContext) writeParts(parts *partsRef, data []byte, offset int) {
 	for payload := range slices.Chunk(data, maxPartRecordBytes) {
 		ac.setReference(storage.NewPointer(ac.result.Index, offset, payload), nil, keyPart, parts.id, parts.size)
@@ -48,7 +49,7 @@ func (ac *applyContext) abortUpload(x UploadID) {
 	}
 }
 
-// takeUpload ends an upload, if it exists, and returns its parts. The caller must give them to a message or delete
+// takeUpload ends an upload, if the upload exists, and returns its parts. The caller must attach the parts to a message or delete
 // them.
 func (ac *applyContext) takeUpload(s *publishStream, number uint64) (parts partsRef) {
 	if i, found := s.uploads.find(number); found {
@@ -71,13 +72,13 @@ func (ac *applyContext) deleteUploads(s *publishStream) {
 	}
 }
 
-// recordTail records parts as the tail of the topic's last message.
+// recordTail records parts as the tail of the feed's last message.
 func (ac *applyContext) recordTail(feed *feed, parts partsRef) {
 	feed.tails = append(feed.tails, partsEntry{feed.head.Seq, parts})
 	ac.setProto(parts.record(), keyTail, feed.id, feed.head.Seq)
 }
 
-// deleteTails releases the tails of the topic's messages in the inclusive range.
+// deleteTails releases the tails of the feed's messages in [from, through].
 func (ac *applyContext) deleteTails(feed *feed, from, through uint64) {
 	first, _ := feed.tails.find(from)
 	end := first

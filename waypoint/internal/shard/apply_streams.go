@@ -56,13 +56,13 @@ func (ac *applyContext) ackRefusals(x *AckRefusals) {
 	s.refused = slices.Delete(s.refused, 0, n)
 }
 
-// publish applies p only if it has its stream's next number, so a publish that is proposed twice takes effect once.
+// publish applies p only if p.Number is the stream's next number, so a publish that is proposed twice takes effect once.
 func (ac *applyContext) publish(p *StreamPublish) PublishResult {
 	if p.Stream == 0 {
-		// The publish belongs to a transaction, whose part has taken the number; see transactions.go.
+		// The publish belongs to a transaction part, which has consumed one number for all its publishes; see transactions.go.
 		return ac.unnumberedPublish(p)
 	}
-	// A numbered publish ends the publishes of the preceding part.
+	// A numbered publish ends the publishes of the preceding transaction part.
 	ac.endPart()
 	s := ac.m.streams[p.Stream]
 	if s == nil {
@@ -75,13 +75,13 @@ func (ac *applyContext) publish(p *StreamPublish) PublishResult {
 	case p.Number != s.last+1:
 		return PublishResult{Status: StatusOutOfOrder}
 	}
-	// The number is used whatever the outcome, so that the stream's next publish can follow.
+	// The number is consumed whatever the outcome, so that the stream's next publish can follow.
 	s.last = p.Number
 	if p.Decision == DecisionTransaction {
 		return ac.transaction(s, p)
 	}
 	if p.Decision == DecisionNotice {
-		ac.m.last.seq++ // it may have to identify a new source
+		ac.m.last.seq++ // a new source takes this seq as its ID
 		ac.recordOrigin(p.Origin, false)
 		return PublishResult{Status: StatusNotice}
 	}
@@ -107,21 +107,21 @@ func (ac *applyContext) publish(p *StreamPublish) PublishResult {
 	case p.Decision == DecisionDuplicate && (ac.m.Sources.hasStored(p.Origin) || ac.m.isDuplicate(p.Address, p.Key)):
 		return PublishResult{Status: StatusDuplicate}
 	case p.Decision == DecisionVoid, p.Decision == DecisionDuplicate, store && !complete:
-		// The router abandoned the publish, or the message that it duplicates is not stored, or its tail is incomplete.
-		// The publisher must not see any of these as accepted (G1).
+		// The router abandoned the publish, or the leader judged the publish a duplicate but the original is not stored, or the
+		// tail is incomplete. The message is not stored, so the publisher must not get the outcome accepted (G1).
 		return ac.refuse(s, p.Number, &pb.Refusal{Reason: uint32(model.ReasonCanceled)})
 	case p.Origin != nil && p.Decision == DecisionNoSubscribers:
-		ac.m.last.seq++ // it may have to identify a new source or page
+		ac.m.last.seq++ // a new source or page takes this seq as its ID
 		ac.recordOrigin(p.Origin, false)
 	case p.Origin != nil:
-		// This command has deleted the last subscription, so the message must stay at its source.
+		// This command has deleted the last subscription. Refuse the forwarded message, so that it stays in the source cluster.
 		return ac.refuse(s, p.Number, &pb.Refusal{Reason: uint32(model.ReasonUnwanted)})
 	}
-	// The leader found no subscription, or the last one has been deleted since it decided.
+	// The leader found no subscription, or the last subscription was deleted after the leader's decision.
 	return PublishResult{Status: StatusNoSubscribers}
 }
 
-// refuse records the refusal of publish n. The record stays until the router acknowledges it, so that a new leader can
+// refuse records the refusal of publish n. The record stays until the router acknowledges the refusal, so that a new leader can
 // repeat the answer.
 func (ac *applyContext) refuse(s *publishStream, n uint64, r *pb.Refusal) PublishResult {
 	s.refused = append(s.refused, Refused{Number: n, Refusal: r})
@@ -129,8 +129,8 @@ func (ac *applyContext) refuse(s *publishStream, n uint64, r *pb.Refusal) Publis
 	return PublishResult{Status: StatusRefused}
 }
 
-// storeIn appends a message to one topic, at the shard's last seq. It writes nothing per cursor. parts is the message's
-// tail, and shared reports that other topics store the message too.
+// storeIn appends a message to one feed, at the shard's last seq, without writing anything per cursor. parts is the message's
+// tail, and shared means that other feeds store the message too.
 func (ac *applyContext) storeIn(k target, p *StreamPublish, payload storage.Pointer, parts partsRef, shared bool) {
 	record := messageRecord{expiry: p.Expiry, delay: p.Delay, group: p.Group, priority: p.Priority, valueKey: p.ValueKey, tail: parts, shared: shared}
 	ac.appendMessage(k.feed, record, p.Address, payload)
@@ -139,7 +139,7 @@ func (ac *applyContext) storeIn(k target, p *StreamPublish, payload storage.Poin
 	}
 }
 
-// appendMessage gives a record its time, address and totals, and stores it at the shard's last seq.
+// appendMessage fills in a record's time, address and totals, and stores the record at the shard's last seq.
 func (ac *applyContext) appendMessage(feed *feed, record messageRecord, address string, payload storage.Pointer) {
 	m := ac.m
 	record.time = m.time

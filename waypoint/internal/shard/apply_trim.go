@@ -2,8 +2,8 @@ package shard
 
 import "slices"
 
-// trim deletes the messages in a range that no cursor needs. At the front of the topic it advances the trimmed
-// position. Elsewhere it leaves a hole, which preserves the totals of the deleted messages.
+// trim deletes the messages in a range that no cursor needs. A deletion at the front of the feed advances feed.trimmed. A
+// deletion elsewhere leaves a hole, which preserves the totals of the deleted messages.
 func (ac *applyContext) trim(i int, x *Trim) {
 	feed := ac.m.feedsByID[x.Feed]
 	if feed == nil {
@@ -18,7 +18,7 @@ func (ac *applyContext) trim(i int, x *Trim) {
 		return
 	}
 	for _, piece := range ac.pieces {
-		// Skip the messages that an earlier Trim has deleted, so that their totals count once.
+		// Skip the messages that an earlier Trim has deleted, so that no message is counted twice.
 		ac.spare, ok = feed.holes.subtract(piece, ac.spare[:0])
 		if !ok {
 			ac.fault("Trim", i, 0, "range totals are inconsistent with the feed's holes")
@@ -43,12 +43,12 @@ func (ac *applyContext) deleteMessages(feed *feed, r Range) {
 		ac.holesOf(feed).add(r)
 		return
 	}
-	// If r reaches the first hole, the trimmed position moves past that too.
+	// If r reaches the first hole, the trimmed position also moves past the hole.
 	feed.trimmed = ac.holesOf(feed).absorb(r.end())
 	ac.touchFeed(feed)
 }
 
-// touchFeed marks the topic's record as dirty.
+// touchFeed marks the feed's record as dirty.
 func (ac *applyContext) touchFeed(feed *feed) {
 	if !feed.dirty {
 		feed.dirty = true
@@ -65,15 +65,15 @@ func (ac *applyContext) writeFeed(feed *feed) {
 	ac.setProto(feed.record(), keyFeed, feed.id)
 }
 
-// clamp intersects r with the range between the topic's trimmed position and its head. An empty result has Through <
-// From. It returns false if r's totals are inconsistent with the topic.
+// clamp intersects r with the range between the feed's trimmed position and head. An empty result has Through < From. clamp
+// returns false if r's totals are inconsistent with the feed.
 func (t *feed) clamp(r Range) (Range, bool) {
 	empty := Range{From: 1}
 	if r.After == r.Before {
 		return empty, true
 	}
 	if r.After == t.head.Totals {
-		// No message follows r, so normalize its end to the head.
+		// No message follows r, so extend r to the head.
 		r.Through = t.head.Seq
 	}
 	if !t.head.follows(r.end()) {
@@ -90,8 +90,8 @@ func (t *feed) clamp(r Range) (Range, bool) {
 	return r, r.begin().follows(t.trimmed) && r.end().follows(r.begin())
 }
 
-// unneeded appends to buf, in order, the parts of a clamped range that every cursor has settled. It does not iterate
-// over the cursors if r ends at or below the lowest floor. It returns false if r's totals are inconsistent.
+// unneeded appends to buf, in order, the parts of r that every cursor has settled. r must be a result of clamp. If r ends at or
+// below the lowest floor, unneeded does not iterate over all cursors. It returns false if r's totals are inconsistent.
 func (t *feed) unneeded(r Range, buf []Range, spare *[]Range) ([]Range, bool) {
 	if r.Through < r.From {
 		return buf, true
@@ -103,7 +103,7 @@ func (t *feed) unneeded(r Range, buf []Range, spare *[]Range) ([]Range, bool) {
 		i := slices.IndexFunc(t.cursors, func(c *cursor) bool { return !c.needsNothing() })
 		return buf, i < 0 || t.cursors[i].floor.follows(r.end())
 	}
-	// Each cursor narrows buf to the parts that it has settled. The two buffers take turns as input and output.
+	// Each cursor narrows buf to the parts that the cursor has settled. The two buffers alternate as input and output.
 	other := *spare
 	for _, c := range t.cursors {
 		if c.floor.Seq >= r.Through || c.needsNothing() {

@@ -1,7 +1,7 @@
 package shard
 
-// This file compares backlogs with their limits. The leader's admission, eviction, alarms and seeks all use it, so that
-// they agree on when a backlog is full, and on when it no longer is.
+// This file compares backlogs with their limits. The leader's admission, eviction, alarms and seeks all use these functions, so
+// that they agree on when a backlog becomes full and when it stops being full.
 
 import (
 	"cmp"
@@ -15,7 +15,8 @@ const defaultMaxInFlight = 1000
 // MaxInFlight returns how many deliveries of one consumer may be unsettled.
 func MaxInFlight(l model.Limits) int { return int(cmp.Or(l.MaxInFlight, defaultMaxInFlight)) }
 
-// LowMark returns 90% of limit. A backlog that has reached a limit counts as full until it has fallen to the low mark.
+// LowMark returns 90% of limit. A backlog that has reached a limit counts as full until it has fallen to the low mark: with
+// max-messages 1,000, until 900 messages remain.
 func LowMark(limit uint64) uint64 { return limit/10*9 + limit%10*9/10 }
 
 // AboveLowMark reports whether a backlog is above the low mark of max-messages or max-bytes.
@@ -23,7 +24,7 @@ func AboveLowMark(l model.Limits, b Totals) bool {
 	return (l.MaxMessages > 0 && b.Messages > LowMark(l.MaxMessages)) || (l.MaxBytes > 0 && b.Bytes > LowMark(l.MaxBytes))
 }
 
-// EffectiveLimits returns the limits with the max-in-flight that applies.
+// EffectiveLimits returns l with the default max-in-flight filled in if l sets none.
 func EffectiveLimits(l model.Limits) model.Limits {
 	l.MaxInFlight = uint64(MaxInFlight(l))
 	return l
@@ -40,8 +41,8 @@ func Excess(l model.Limits, backlog Totals) (over Totals) {
 	return over
 }
 
-// NearestSizeLimit returns the size limit of which the counted part of the backlog uses the largest fraction, or zeros if
-// the subscription has no size limit.
+// NearestSizeLimit returns the size limit that is closest to being reached, as a fraction, with its usage and its value. counted
+// is the part of the backlog that counts toward the limits. The results are zero if the subscription has no size limit.
 func (c *Cursor) NearestSizeLimit(counted Totals) (limit model.Cause, used, bound uint64) {
 	l := c.SizeLimits()
 	bytesAreNearer := float64(counted.Bytes)*float64(l.MaxMessages) > float64(counted.Messages)*float64(l.MaxBytes)
@@ -54,29 +55,30 @@ func (c *Cursor) NearestSizeLimit(counted Totals) (limit model.Cause, used, boun
 	return 0, 0, 0
 }
 
-// HasRoom reports whether the counted part of the backlog leaves room for another message of the backlog's average size.
+// HasRoom reports whether another message of the backlog's average size fits within the size limits. counted is the part of the
+// backlog that counts toward the limits.
 func (c *Cursor) HasRoom(counted Totals) bool {
 	average := Totals{Messages: 1, Bytes: c.Backlog.Bytes / max(c.Backlog.Messages, 1)}
 	return Excess(c.SizeLimits(), counted.Add(average)) == Totals{}
 }
 
-// SuspendsAtLimit reports whether a full subscription retains its backlog and skips new messages.
+// SuspendsAtLimit reports whether a full subscription retains its backlog and drops new messages.
 func SuspendsAtLimit(l model.Limits) bool {
 	return l.Overflow == model.OverflowDropNewest || l.Overflow == model.OverflowSuspend
 }
 
-// AwaitsResume reports whether overflow suspend has suspended a subscription.
+// AwaitsResume reports whether the subscription is suspended under the overflow mode suspend, as opposed to drop-newest.
 func (c *Cursor) AwaitsResume() bool {
 	byDiskLimit := c.SuspendCause == model.CauseDisk && c.Limits.Overflow == model.OverflowSuspend
 	return c.SuspendCause == model.CauseSuspended || byDiskLimit
 }
 
-// AverageMessage returns the average size of a topic's messages. A backlog is full if it has no room for that.
+// AverageMessage returns the average size of a feed's stored messages. A backlog is full if a message of that size does not fit.
 func (t *Feed) AverageMessage() Totals {
 	return Totals{Messages: 1, Bytes: t.Stored.Bytes / max(t.Stored.Messages, 1)}
 }
 
-// FullSubscriptions returns the subscriptions of a topic that are full if all of their messages count.
+// FullSubscriptions returns the subscriptions of a feed that are full, assuming that the whole backlog counts toward the limits.
 func (m *Machine) FullSubscriptions(t *Feed) []uint64 {
 	return m.Overflowing(t.ID, t.Head.Totals.Add(t.AverageMessage()))
 }

@@ -2,17 +2,17 @@ package shard
 
 import "container/list"
 
-// changeList orders the topics by their latest change, so that periodic work can leave out idle subscriptions.
+// changeList orders the feeds by their latest change, so that periodic work can skip idle subscriptions.
 //
-// A command moves a topic to the front, in constant time, when it stores a message there, or writes the records, the drop
-// log or the annotations of one of its cursors. The list holds no state for its readers, so none of them can miss a change,
-// however rarely it reads. It is not replicated, and never affects the outcome of Apply.
+// A command moves a feed to the front, in constant time, when the command stores a message in the feed, or writes the records,
+// drop log or annotations of any of the feed's cursors. Each reader keeps its own position (ChangeReader), so even a reader that
+// polls rarely cannot miss a change. The list is not replicated, and never affects the outcome of Apply.
 type changeList struct {
-	feeds list.List // of *topic, the latest change first
-	count uint64    // numbers the changes; Restore does not reset it
+	feeds list.List // of *feed, the latest change first
+	count uint64    // the number of the latest change; not reset by Restore
 }
 
-// feedChange is a topic's place in the changeList.
+// feedChange is a feed's entry in the changeList.
 type feedChange struct {
 	element *list.Element
 	number  uint64
@@ -31,11 +31,11 @@ func (l *changeList) record(t *feed) {
 	l.feeds.MoveToFront(t.change.element)
 }
 
-// ChangeReader is the position of one caller of Machine.Changed. To the zero value, all subscriptions have changed.
+// ChangeReader is the position of one caller of Machine.Changed. With the zero value, Changed returns all subscriptions.
 type ChangeReader struct{ seen uint64 }
 
-// Changed returns the subscriptions whose Cursor may have changed since the last call with r, in no particular order. It
-// omits deleted ones. Its cost is proportional to the result.
+// Changed returns the subscriptions whose Cursor may have changed since the last call with r, in no particular order. Deleted
+// subscriptions are omitted. The cost is proportional to the size of the result.
 func (m *Machine) Changed(r *ChangeReader) (subs []uint64) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()

@@ -8,16 +8,16 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Check verifies the invariants of the in-memory state, such as acked + dropped + backlog = received for each cursor.
-// The error wraps storage.ErrCorrupt.
+// Check verifies the invariants of the in-memory state, such as acknowledged + dropped + backlog = received for each cursor. The
+// error wraps storage.ErrCorrupt.
 func (m *Machine) Check() error {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	return m.check()
 }
 
-// check implements Check. It also counts the references to large messages' parts from topics, uploads and prepared
-// transactions, and finally compares those counts with partRefs.
+// check implements Check. It also counts the references to large messages' parts from feeds, uploads and prepared transactions,
+// and compares the counts with partRefs.
 func (m *Machine) check() error {
 	ids := map[uint64]int{} // references to each parts ID
 	for _, t := range m.feeds {
@@ -105,7 +105,7 @@ func (s *spans) check(begin, end Position) error {
 }
 
 func (c *cursor) check() error {
-	// For a suspended cursor, this is the position of the suspension instead of the topic's head.
+	// For a suspended cursor, head is the position of the suspension instead of the feed's head.
 	head := c.end()
 	settled := c.acknowledged
 	if !c.feed.head.follows(head) || (c.suspension.cause != 0 && c.limitDropsSince == 0) {
@@ -120,7 +120,7 @@ func (c *cursor) check() error {
 	if err := c.ranges.check(c.floor, head); err != nil {
 		return fmt.Errorf("ranges: %w", err)
 	}
-	// Compute the backlog from positions, and compare it with the counters.
+	// Compute the backlog from the positions, and compare the result with the counters.
 	backlog := head.Totals.Sub(c.floor.Totals).Sub(c.ranges.totals)
 	received := head.Totals.Sub(c.start.Totals)
 	if settled.Add(backlog) != received || backlog != c.backlog() {

@@ -8,13 +8,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// Command is a batch of operations that the leader proposes as one Raft entry. Every replica applies them in the order
-// of the fields, and skips the same stale or invalid ones.
+// Command is a batch of operations that the leader proposes as one Raft entry. Every replica applies the operations in the order
+// of the fields, and skips the same stale or invalid operations.
 //
-// A command carries everything that Apply would otherwise have to read from disk or decide: the totals of ranges,
-// whether a publish is stored, and which messages a limit drops.
+// A command carries everything that Apply would otherwise have to read from disk or decide: the totals of ranges, whether a
+// publish is stored, and which messages a limit drops.
 type Command struct {
-	Fork               []*Fork // first, so that it finds the state from which it was read
+	Fork               []*Fork // first, so that the state is still what ReadFork saw
 	OpenStream         []*OpenStream
 	DeleteStream       []uint64 // stream IDs
 	CreateCursor       []CreateCursor
@@ -44,11 +44,11 @@ type Command struct {
 	DeleteDedupPage    []uint64 // page numbers
 	Publish            []StreamPublish
 	EndTransaction     []*EndTransaction
-	DeleteSource       []uint64 // IDs in the SourceTable; one that this command has used stays
+	DeleteSource       []uint64 // IDs in the SourceTable; a source that this command used stays
 	Redeliver          []Redeliver
 	SuspendCursor      []SuspendCursor
 	Evict              []Drop      // messages that this command's publishes push over a limit
-	EditDrops          []EditDrops // after all drops, so that it can apply to them
+	EditDrops          []EditDrops // after all drops, so that this command's drops can be edited
 	Part               []Part      // after Publish, because a first part takes a seq that the leader does not project
 	SetStatus          []SetStatus
 	Rename             []*Rename
@@ -57,7 +57,7 @@ type Command struct {
 	MetaRequest        uint64   // the number of meta's request that this command carries out, or 0
 }
 
-// These infrequent operations are protobuf messages. They are documented in shard.proto.
+// These infrequent operations are protobuf messages, and are documented in shard.proto.
 type (
 	OpenStream         = pb.ShardOpenStream
 	Attach             = pb.ShardAttach
@@ -97,22 +97,22 @@ func (c *Command) Reset() {
 		Trim: c.Trim[:0], Evict: c.Evict[:0], Publish: c.Publish[:0], Part: c.Part[:0]}
 }
 
-// CreateCursor creates a subscription's cursor at the head of its topic, and the topic if necessary. It is ignored if
-// the cursor exists.
+// CreateCursor creates a subscription's cursor at the head of the view's feed, and creates the feed if necessary. The operation
+// is ignored if the cursor exists.
 type CreateCursor struct {
 	Sub      uint64 // subscription ID, never reused
-	Address  string // or a pattern
+	Address  string // an address or a pattern
 	Limits   model.Limits
 	Owner    string
 	Name     string
 	Selector string // empty to receive every message of the address
-	// Definition is stored for meta, which rebuilds a lost subscription from it after a recovery.
+	// Definition is stored for meta, which uses it to rebuild a lost subscription after a recovery.
 	Definition string
 }
 
 // NewCursor returns the operation that meta requests with s. A shared cursor also needs Command.Share.
 func NewCursor(s *pb.StartCursor) CreateCursor {
-	limits, _ := model.DecodeLimits(s.Limits) // package rpc has validated them
+	limits, _ := model.DecodeLimits(s.Limits) // package rpc has validated the limits
 	return CreateCursor{
 		Sub: s.Sub, Address: s.Address, Selector: s.Selector, Limits: limits.Enforced(), Owner: s.Owner, Name: s.Name,
 		Definition: string(s.Definition),
@@ -133,8 +133,9 @@ type SetStatus struct {
 	Status SubscriptionStatus
 }
 
-// SuspendCursor stops a subscription from receiving messages after At until it is resumed. Those messages count as
-// dropped for Cause. At must not precede any settled message. It is ignored if the cursor is already suspended.
+// SuspendCursor stops a subscription from receiving the messages after At until the cursor is resumed. The messages in between
+// count as dropped for Cause. At must not precede any settled message. The operation is ignored if the cursor is already
+// suspended.
 type SuspendCursor struct {
 	Sub   uint64
 	Cause model.Cause
@@ -164,22 +165,24 @@ func sumOf(ranges []Range) (t Totals) {
 	return t
 }
 
-// EditDrops changes a subscription's drop log; see drops.go. It first records what a suspended cursor has missed.
+// EditDrops changes a subscription's drop log; see drops.go. If the cursor is suspended, the messages dropped while suspended are
+// logged first.
 type EditDrops struct {
 	Sub    uint64
-	Ranges []Range // the dropped messages among these are no longer kept
-	Moved  bool    // they are in another backlog now, instead of being erased
-	Shrink uint64  // the number of runs to merge or fold
+	Ranges []Range // the dropped messages in these ranges stop being recoverable
+	Moved  bool    // the messages have moved to another backlog, and were not erased
+	Shrink uint64  // the number of extents to remove by merging or folding
 }
 
-// Redeliver appends a copy of a kept message to the topic of Copy.Sub, and marks the original as redelivered. The command
-// must also drop the copy from the topic's other cursors. The remaining fields are as in StreamPublish.
-// A copy has no ValueKey: it is older than its position suggests, so it must not supersede anything.
+// Redeliver appends a copy of a recoverable message to the feed of Copy.Sub, and marks the original as redelivered. The command
+// must also drop the copy from the feed's other cursors. The remaining fields are as in StreamPublish.
+//
+// A copy has no ValueKey, because the copy is older than its position suggests and must not supersede any message.
 type Redeliver struct {
 	Original Range
 	Copy     Copy
 
-	Address       string // empty unless the topic has a pattern
+	Address       string // empty if the feed's view implies the address; see View.Recorded
 	Expiry        Expiry
 	Delay         Delay
 	Group         uint64
@@ -188,30 +191,30 @@ type Redeliver struct {
 	PayloadOffset int
 }
 
-// Copy marks a message as the redelivered copy of a dropped one. For the copy of a copy, Seq and Age refer to the message
-// that was published.
+// Copy marks a message as the redelivered copy of a dropped message. For the copy of a copy, Seq and Age refer to the message
+// that was originally published.
 type Copy struct {
-	Sub uint64 // the only subscription that gets it; never 0
-	Seq uint64 // of the original
-	Age uint64 // of the original when it was copied, in milliseconds
+	Sub uint64 // the only subscription that gets the copy; never 0
+	Seq uint64 // the original's seq
+	Age uint64 // the original's age when copied, in milliseconds
 }
 
-// IsForOther reports whether the message is a copy for another subscription than sub. c may be nil.
+// IsForOther reports whether the message is a copy for a subscription other than sub. c may be nil.
 func (c *Copy) IsForOther(sub uint64) bool { return c != nil && c.Sub != sub }
 
-// FailDelivery sets the two counts and the retry time of an unacknowledged message. Neither count ever decreases, and
-// the latest retry time replaces the earlier one.
+// FailDelivery sets the two counts and the retry time of an unacknowledged message. Neither count ever decreases, but RetryAt
+// always replaces the earlier retry time.
 type FailDelivery struct {
 	Sub      uint64
 	Seq      uint64
 	Count    uint32 // unsuccessful deliveries, for the header's delivery-count
-	Failures uint32 // those that count toward max-deliveries, plus FlagRejected or FlagExhausted
-	RetryAt  int64  // when its back-off ends, in elapsed milliseconds; 0 for none
+	Failures uint32 // failures that count toward max-deliveries, plus FlagRejected or FlagExhausted
+	RetryAt  int64  // the end of the backoff, in elapsed milliseconds; 0 for none
 }
 
 // Trim deletes the messages in a range that no cursor needs. Messages that a cursor still needs remain.
 type Trim struct {
-	Feed  uint64 // topic ID
+	Feed  uint64 // feed ID
 	Range Range
 }
 
@@ -220,21 +223,22 @@ type Decision uint8
 
 // The values are part of the command format.
 const (
-	// DecisionStore stores the message in the address's unfiltered topic and in FilteredFeeds, if they still exist.
+	// DecisionStore stores the message in the address's unfiltered feed and in FilteredFeeds, skipping any deleted feed.
 	DecisionStore Decision = 0
 	// DecisionNoSubscribers consumes the publish number and stores nothing.
 	DecisionNoSubscribers Decision = 1
-	// DecisionRefuse records Publish.Refusal.
+	// DecisionRefuse records StreamPublish.Refusal.
 	DecisionRefuse Decision = 2
 	// DecisionVoid records a refusal with model.ReasonCanceled, for a publish that its router abandoned.
 	DecisionVoid Decision = 3
-	// DecisionDuplicate accepts the publish without storing it. It acts as DecisionVoid if Apply does not find the key.
+	// DecisionDuplicate accepts the publish without storing the message. If Apply does not find the key, the decision acts as
+	// DecisionVoid.
 	DecisionDuplicate Decision = 4
 	// DecisionStoreSelected stores the message in FilteredFeeds only.
 	DecisionStoreSelected Decision = 5
 	// DecisionTransaction applies StreamPublish.Transaction; see transactions.go.
 	DecisionTransaction Decision = 6
-	// DecisionNotice records StreamPublish.Origin, which has no message; see upstream.go.
+	// DecisionNotice records StreamPublish.Origin for a publish that carries no message; see upstream.go.
 	DecisionNotice Decision = 7
 )
 
@@ -247,20 +251,20 @@ type StreamPublish struct {
 	Refusal  *pb.Refusal // for DecisionRefuse
 	Expiry   Expiry
 	Delay    Delay
-	Group    uint64 // a hash of the message's group-id; 0 if it has none
+	Group    uint64 // a hash of the message's group-id; 0 for none
 	Priority Priority
-	ValueKey model.Digest // a hash of the message's address and last-value key; zero if it has no key
+	ValueKey model.Digest // a hash of the message's address and last-value key; zero without a key
 
-	// Payload is the message, or the start of a large one. It is not encoded for DecisionRefuse.
+	// Payload is the message, or the start of a large message. Payload is not encoded for DecisionRefuse.
 	Payload []byte
-	// PayloadOffset is the offset of Payload in the encoded command. Decode sets it and Encode ignores it.
+	// PayloadOffset is the offset of Payload in the encoded command. It is set by Decode and ignored by Encode.
 	PayloadOffset int
 
-	// Upload is the upload that holds the TailSize bytes after Payload. Both are zero if Payload is the whole message.
-	// The publish ends the upload whatever the decision, and is void unless the upload has exactly that size.
+	// Upload is the number of the upload that holds the TailSize bytes after Payload. Both fields are zero if Payload is the
+	// whole message. The publish ends the upload whatever the decision, and is void unless the upload has exactly TailSize bytes.
 	Upload, TailSize uint64
 
-	// Transaction is set with DecisionTransaction. Payload is then that of a prepared part.
+	// Transaction is set with DecisionTransaction. Payload is then the payload of a prepared part.
 	Transaction *Transaction
 
 	// Key identifies the message for deduplication, or is nil.
@@ -268,43 +272,44 @@ type StreamPublish struct {
 	// Origin is set for a message that another cluster forwards.
 	Origin *Origin
 
-	// FilteredFeeds lists the other topics that store the message, in order of ID. See Machine.FilteredFeeds.
+	// FilteredFeeds lists the feeds, other than the address's unfiltered feed, that store the message, in order of ID. See
+	// Machine.FilteredFeeds.
 	FilteredFeeds []FilteredFeed
 }
 
-// Size returns what the message adds to the totals of a topic that stores it, apart from Totals.WithAddress.
+// Size returns what the message adds to a feed's totals, excluding the cost of the address (Totals.WithAddress).
 func (p *StreamPublish) Size() Totals { return Size(len(p.Payload) + int(p.TailSize)) }
 
-// refusal returns p.Refusal, or an empty refusal if that is nil.
+// refusal returns p.Refusal, or an empty refusal if p.Refusal is nil.
 func (p *StreamPublish) refusal() *pb.Refusal { return cmp.Or(p.Refusal, &pb.Refusal{}) }
 
-// FilteredFeed names a topic whose selector or pattern matches a publish.
+// FilteredFeed names a feed whose selector or pattern matches a publish.
 type FilteredFeed struct {
 	Feed uint64
-	Page DedupWindow // like DedupKey.Page, for this topic
+	Page DedupWindow // like DedupKey.Page, for this feed
 }
 
-// DedupKey identifies a message among those of its producer.
+// DedupKey identifies a message for deduplication, by its producer and message ID.
 type DedupKey struct {
 	Producer model.Digest // scoped to one user and address
 	ID       model.Digest
-	User     string // is charged for the pages that the key starts
+	User     string // the user that is charged for a page that this key starts
 	// Page, if nonzero, starts a new dedup page with this window. Otherwise the ID goes into the producer's last page.
 	Page DedupWindow
 }
 
-// Part appends bytes to an upload, ahead of the publish that names the upload. It is ignored unless Offset equals the
+// Part appends bytes to an upload, ahead of the publish that names the upload. The operation is ignored unless Offset equals the
 // upload's current size.
 type Part struct {
 	Stream  uint64
 	Upload  uint64 // numbered from 1 within the stream
 	Offset  uint64
 	Payload []byte
-	// PayloadOffset is the offset of Payload in the encoded command. Decode sets it and Encode ignores it.
+	// PayloadOffset is the offset of Payload in the encoded command. It is set by Decode and ignored by Encode.
 	PayloadOffset int
 }
 
-// UploadID identifies an upload. In Command.AbortUpload it deletes the upload and its parts.
+// UploadID identifies an upload. Command.AbortUpload deletes the identified upload and its parts.
 type UploadID struct {
 	Stream uint64
 	Upload uint64
@@ -316,8 +321,8 @@ type Expiry struct {
 	Until int64  // absolute expiry time in Unix milliseconds; 0 for none
 }
 
-// Deadline returns the elapsed time at which a message that was stored at the given elapsed time expires, or 0 if it
-// never does. The result is valid until the timeline changes.
+// Deadline returns the elapsed time at which a message expires, or 0 if the message never expires. stored is the elapsed time at
+// which the message was stored. The result is valid until the timeline changes.
 func (e Expiry) Deadline(stored int64, timeline *clustertime.Timeline) (expires int64) {
 	if e.Until != 0 {
 		expires = timeline.WallDeadline(e.Until)
@@ -330,27 +335,28 @@ func (e Expiry) Deadline(stored int64, timeline *clustertime.Timeline) (expires 
 	return expires
 }
 
-// Delay is the delivery delay of a message, as its publisher gave it. At most one field is set, and neither is
-// negative. The zero value is no delay.
+// Delay is the delivery delay of a message, as the publisher specified it. At most one field is set, and neither is negative. The
+// zero value is no delay.
 //
-// An absolute time is not converted to a delay when it is stored. The leader would read its clock a moment before the
-// command gets its time, and that moment varies, so messages with equal times would become due out of order.
+// An absolute time is stored as is, and not converted to a relative delay. For a conversion, the leader would read its clock
+// shortly before the command gets its timestamp. That interval varies, so messages with equal absolute times would become due out
+// of order.
 type Delay struct {
 	Millis int64 // milliseconds after the message is stored
 	Until  int64 // Unix milliseconds
 }
 
-// Due returns the elapsed time from which a message that was stored at the given elapsed time may be delivered, or 0 if
-// it has no delay. The result is valid until the timeline changes.
+// Due returns the elapsed time from which a message may be delivered, or 0 if the message has no delay. stored is the elapsed
+// time at which the message was stored. The result is valid until the timeline changes.
 //
-// Messages with equal absolute times are due together, unless a clock jump between them is still pending. A pending
-// jump counts only for those that were stored after it, because their publishers saw the new clock.
+// Messages with equal absolute times are due together, unless the clock jumped between them and the jump is still pending. A
+// pending jump applies only to the messages stored after the jump, because their publishers saw the new clock.
 func (d Delay) Due(stored int64, timeline *clustertime.Timeline) int64 {
 	switch {
 	case d.Until != 0:
 		return timeline.Deadline(stored, d.Until-timeline.Wall(stored))
 	case d.Millis != 0:
-		// The time of storing is rounded down, so the full delay has passed only a millisecond later.
+		// stored is rounded down, so add a millisecond to ensure that the full delay has passed.
 		return timeline.Deadline(stored, d.Millis+1)
 	}
 	return 0

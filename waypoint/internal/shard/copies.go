@@ -1,18 +1,21 @@
 package shard
 
-// A redelivered copy is stored in its topic like any message, but it was not published, and must cost the other
-// subscriptions nothing (G17). So the topic remembers the ranges of its copies, and replay passes over them:
+// A redelivered copy is stored in the feed like any message. But nobody published the copy, and it must cost the other
+// subscriptions nothing (G17). So the feed remembers the ranges of its copies (feed.copies), and replay skips these ranges:
 //
 //   - A seek leaves the settled copies settled.
-//   - Deleting copies therefore does not limit how far back a cursor can seek, and a history need not retain them.
+//   - Deleting copies therefore does not limit how far back a cursor can seek, and a history need not retain copies.
 //
-// A range is forgotten once no seek can reach it. A stored message precedes each of the others, which bounds their number.
+// For example, if seq 12 is a settled copy, a seek back to seq 10 returns 11 and 13 to the backlog, but not 12.
+//
+// A range of copies is forgotten once no seek can reach it. A stored message precedes each remaining range, which bounds the
+// number of ranges.
 
 func (ac *applyContext) copiesOf(t *feed) spanWriter {
 	return spanWriter{&t.copies, ac, keyCopies, t.id}
 }
 
-// contiguousAfter returns the seq after which the topic stores every message, apart from copies.
+// contiguousAfter returns the seq after which the feed stores every message, apart from copies.
 func (t *feed) contiguousAfter() uint64 { return max(t.trimmed.Seq, t.brokenThrough) }
 
 // noteDeleted updates contiguousAfter and the copies after the messages in r have been deleted.
@@ -34,14 +37,14 @@ func (ac *applyContext) noteDeleted(t *feed, r Range) {
 		}
 		w.absorb(first.begin())
 		if isReachable {
-			// Its start is trimmed, and a Prepend may reuse those totals.
+			// The start of the range is trimmed, and a Prepend may reuse the totals there. Keep only the rest.
 			w.add(between(t.trimmed, first.end()))
 		}
 	}
 }
 
-// settledCopies returns the copies after a position that c has settled and does not keep. It returns false if the position is
-// inconsistent with them.
+// settledCopies returns the copies after a position that c has settled and that are not recoverable. It returns false if the
+// position is inconsistent with the copies.
 func (c *cursor) settledCopies(after Position) (list []Range, ok bool) {
 	t := c.feed
 	var settled []Range
@@ -58,7 +61,7 @@ func (c *cursor) settledCopies(after Position) (list []Range, ok bool) {
 	return list, true
 }
 
-// appendUnrecoverable appends the parts of r that are in none of c's kept runs to buf, in order.
+// appendUnrecoverable appends to buf, in order, the parts of r that lie outside c's recoverable extents.
 func (c *cursor) appendUnrecoverable(r Range, buf []Range) []Range {
 	for c.drops != nil {
 		extent, ok := c.nextRecoverable(r.From)
@@ -87,7 +90,8 @@ func (m *Machine) BacklogAfter(sub uint64, to Position) Totals {
 	return c.feed.head.Totals.Sub(to.Totals).Sub(sumOf(copies))
 }
 
-// firstCopies narrows r to its first copies. If it has none, the result is an empty range where the next ones begin.
+// firstCopies narrows r to the first range of copies in r. If r has no copies, the result is an empty range at the start of the
+// next copies, or at the head.
 func (t *feed) firstCopies(r Range) Range {
 	switch copies, ok := t.copies.next(r.From); {
 	case !ok:

@@ -2,19 +2,22 @@ package shard
 
 import "github.com/posthouse/posthouse/router/common/model"
 
-// cursor is a subscription's position in a topic. Messages up to the floor and in ranges are settled, meaning
-// acknowledged or dropped. The other messages up to end() are the backlog. That is the topic's head or, for a suspended
-// cursor, the position at which it was suspended.
+// cursor is a subscription's position in a feed. The messages up to the floor and the messages in ranges are settled, meaning
+// acknowledged or dropped. The other messages up to end() are the backlog. end() is the feed's head or, for a suspended cursor,
+// the position of the suspension.
+//
+// For example, a feed has the messages 1 to 10, and the subscriber has acknowledged 1, 2, 3, 6 and 7. The floor is 3, ranges
+// holds 6..7, and the backlog is 4, 5, 8, 9 and 10. Acknowledging 4 and 5 moves the floor to 7.
 type cursor struct {
 	sub        uint64
 	feed       *feed
 	owner      string
-	payer      string // its owner, or the user who has auto-created a queue; not stored
+	payer      string // the owner, or the user who auto-created a queue; not stored
 	boundQueue string // see Cursor.BoundQueue; not stored
 	name       string
 	definition string // see CreateCursor
 
-	bindingVersion uint64 // of the last Rebind
+	bindingVersion uint64 // the version of the last Rebind
 
 	limits  model.Limits
 	start   Position
@@ -24,13 +27,13 @@ type cursor struct {
 
 	progress
 	ranges          spans
-	settledTotals   Totals // start + acked + dropped
+	settledTotals   Totals // start + acknowledged + dropped
 	suspension      suspension
-	limitDropsSince int64 // time of the first loss to a limit; 0 if none
+	limitDropsSince int64 // time of the first limit drop; 0 if none
 	failed          failedMessages
-	annotationBytes uint64 // the sum over failed
+	annotationBytes uint64 // the sum over the entries in failed
 	gap             gap
-	drops           *DropLog   // nil until its first drop or suspension
+	drops           *DropLog   // nil until the first drop or suspension
 	limitDropAt     int64      // see LimitDropTime.At; derived from drops, and not stored
 	lastLimitDrop   timedCause // see Machine.LastLimitDrop; derived like limitDropAt
 	unknownGap      unknownGap
@@ -41,7 +44,7 @@ type cursor struct {
 	seeks         seeks
 	forwarder     forwarder
 	truncation    Truncation // only for a history
-	inherited     []Coverage // only for a history; nil until it has inherited
+	inherited     []Coverage // only for a history; nil until the history has inherited
 
 	heapIndex [numHeapOrders]int // 1-based index in each heap; 0 if absent
 	heapKey   [numHeapOrders]uint64
@@ -49,11 +52,11 @@ type cursor struct {
 	expiry expirySchedule
 
 	dirty  dirty
-	queued bool // in applyContext.cursors
+	queued bool // listed in applyContext.cursors
 }
 
-// failedMessage holds the counts of an unsettled message (see FailDelivery) and the version of the annotations that its
-// subscriber has added. The annotations may take kilobytes, so they are only on disk.
+// failedMessage holds the counts of an unsettled message (see FailDelivery) and the version of the annotations that the
+// subscriber has added. The annotations themselves may take kilobytes, so they are only on disk.
 type failedMessage struct {
 	seq               uint64
 	retryAt           int64
@@ -64,7 +67,7 @@ type failedMessage struct {
 	superseded        bool // see FlagSuperseded
 }
 
-// setAnnotationBytes records the size of the annotations of f, which is one of c.failed.
+// setAnnotationBytes records the size of the annotations of f, which must be an entry of c.failed.
 func (c *cursor) setAnnotationBytes(f *failedMessage, size int) {
 	c.annotationBytes -= uint64(f.annotationBytes)
 	f.annotationBytes = uint32(size)
@@ -99,16 +102,16 @@ func (c *cursor) subtract(r Range, buf []Range) ([]Range, bool) {
 		return buf, true
 	}
 	if r.After == head.Totals {
-		r.Through = head.Seq // no message follows, so normalize the end to the head
+		r.Through = head.Seq // no message follows r, so extend r to the head
 	}
 	if !head.follows(r.end()) {
 		return buf, false
 	}
 	if !c.clip(&r) {
-		// All messages of r follow the suspension. They are counted when the cursor resumes.
+		// All messages of r follow the suspension, and are counted when the cursor resumes.
 		return buf, true
 	}
-	// Everything up to the floor is settled already. A range that reaches below it is stale, not inconsistent.
+	// Everything up to the floor is settled already. A range that reaches below the floor is stale, not inconsistent.
 	if r.Through <= c.floor.Seq {
 		return buf, true
 	}
@@ -122,8 +125,8 @@ func (c *cursor) subtract(r Range, buf []Range) ([]Range, bool) {
 	return c.ranges.subtract(r, buf)
 }
 
-// count adds a range that subtract returned to the acknowledged (if cause is zero) or dropped messages. index is that of
-// the Raft entry.
+// count adds a range that subtract returned to the acknowledged (if cause is zero) or dropped messages. index is the index of the
+// Raft entry.
 func (c *cursor) count(r Range, cause model.Cause, index uint64) {
 	t := r.Totals()
 	if cause == 0 {

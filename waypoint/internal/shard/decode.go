@@ -14,8 +14,8 @@ import (
 // errMalformed is returned for bytes that are not a valid command.
 var errMalformed = errors.New("malformed command")
 
-// Decode replaces c with the command encoded in data, reusing c's memory. Payloads alias data. On error c is empty.
-// The error wraps pb.ErrNewer if the command needs a higher feature level; any other error means that it is malformed.
+// Decode replaces c with the command encoded in data, reusing c's memory. Payloads alias data. On error c is empty. The error
+// wraps pb.ErrNewer if the command needs a higher feature level; any other error means that the command is malformed.
 func (c *Command) Decode(data []byte) error {
 	var d decoder
 	return d.decode(c, data, nil)
@@ -24,16 +24,16 @@ func (c *Command) Decode(data []byte) error {
 // decoder decodes commands. A decoded command points into the decoder's buffers, and is valid until the next call.
 type decoder struct {
 	fieldReader
-	size     int // of the encoded command
+	size     int // the length of the encoded command
 	header   pb.ShardCommand
-	refusals []*pb.Refusal // those of the header that no publish has taken yet
+	refusals []*pb.Refusal // the header's refusals that no publish has claimed yet
 
 	addresses []string
 	ranges    []Range
 	keys      []DedupKey
 }
 
-// decode implements Command.Decode. If intern is not nil, it converts addresses to strings.
+// decode implements Command.Decode. If intern is not nil, decode uses intern to convert addresses to strings.
 func (d *decoder) decode(c *Command, data []byte, intern func([]byte) string) error {
 	c.Reset()
 	d.fieldReader = fieldReader{codec.Reader{Buf: data}}
@@ -49,7 +49,7 @@ func (d *decoder) decode(c *Command, data []byte, intern func([]byte) string) er
 	}
 	c.Reset()
 	if errors.Is(err, pb.ErrNewer) {
-		// The command may be valid for other replicas, so this one must not skip it as malformed.
+		// The command may be valid for newer replicas, so this replica must not skip the command as malformed.
 		return err
 	}
 	return fmt.Errorf("%w: %w", errMalformed, err)
@@ -146,7 +146,7 @@ func (d *decoder) readSections(c *Command, intern func([]byte) string) {
 	}
 }
 
-// readSection appends n items to list. It stops at the first error, so a damaged n cannot cause a large allocation.
+// readSection appends n items to list. It stops at the first error, so a corrupt n cannot cause a large allocation.
 func readSection[T any](d *decoder, list []T, n uint32, read func(*T)) []T {
 	for ; n > 0 && d.Err == nil; n-- {
 		var zero T
@@ -179,7 +179,7 @@ func (d *decoder) rangeList() []Range {
 	for range d.Count(6) {
 		d.ranges = append(d.ranges, d.oneRange())
 	}
-	// All lists share one buffer. The capacity limit keeps an append to this list from overwriting the next one.
+	// All lists share one buffer. The capacity limit keeps an append to this list from overwriting the next list.
 	return d.ranges[start:len(d.ranges):len(d.ranges)]
 }
 
@@ -192,7 +192,7 @@ func (d *decoder) oneRange() Range {
 	return r
 }
 
-// payload reads a payload without copying it, and returns its offset in the command.
+// payload returns a payload, which is not copied, and the payload's offset in the command.
 func (d *decoder) payload() (payload []byte, offset int) {
 	payload = d.Bytes()
 	return payload, d.size - len(d.Buf) - len(payload)
@@ -208,7 +208,7 @@ func (d *decoder) publish(p *StreamPublish, intern func([]byte) string) {
 	if p.Decision > DecisionNotice {
 		d.Fail(fmt.Errorf("%w: publish with decision %d", pb.ErrNewer, p.Decision))
 	}
-	// A command encodes each address once. Later publishes refer to it by index; see addressTable.
+	// A command encodes each address once. Later publishes refer to the address by index; see addressTable.
 	if flags&publishNewAddress != 0 {
 		if intern == nil {
 			d.addresses = append(d.addresses, string(d.Bytes()))
@@ -241,7 +241,7 @@ func (d *decoder) publish(p *StreamPublish, intern func([]byte) string) {
 	case p.Decision != DecisionRefuse:
 		p.Payload, p.PayloadOffset = d.payload()
 	case len(d.refusals) > 0:
-		// A refused publish has no payload. Its refusal is the next one in the header.
+		// A refused publish has no payload, and takes the next refusal from the header.
 		p.Refusal = d.refusals[0]
 		d.refusals = d.refusals[1:]
 	default:
@@ -249,7 +249,7 @@ func (d *decoder) publish(p *StreamPublish, intern func([]byte) string) {
 	}
 }
 
-// optionalFields reads the fields that flags announces. Encode omits zero values, so they are errors.
+// optionalFields reads the fields that flags announces. Encode omits zero values, so a zero value is an error.
 func (d *decoder) optionalFields(p *StreamPublish, flags byte) {
 	if flags&publishExpiry != 0 {
 		p.Expiry = d.expiry()
@@ -270,7 +270,7 @@ func (d *decoder) optionalFields(p *StreamPublish, flags byte) {
 		}
 	}
 	if flags&publishFilteredFeeds != 0 {
-		// An entry has three varints, so it takes at least 3 bytes.
+		// An entry has three varints, which take at least 3 bytes.
 		p.FilteredFeeds = make([]FilteredFeed, d.Count(3))
 		for i := range p.FilteredFeeds {
 			p.FilteredFeeds[i] = FilteredFeed{Feed: d.Uint(), Page: d.window()}

@@ -11,23 +11,24 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// DedupIndex remembers the IDs of recently stored messages, so that a message is stored once even if its producer
-// resends it after an unknown outcome.
+// DedupIndex remembers the IDs of recently stored messages, so that a message is stored once even if the producer resends the
+// message after an unknown outcome.
 //
-// Every replica records an ID in the same entry that stores the message. The IDs of one producer and keySet are grouped
-// into pages, so that one range deletion forgets thousands of them. In exchange, an ID may be remembered for up to one
-// page beyond its window. The leader looks up IDs, and decides when to start a page and which pages to delete.
+// Every replica records an ID in the same Raft entry that stores the message. The IDs of one producer and keySet are grouped into
+// pages, so that one range deletion removes thousands of IDs. In exchange, an ID may be remembered for up to one page beyond its
+// window. For example, with a window of 8 minutes and 80,000 messages, a page covers at most 1 minute and 10,000 IDs, so an ID
+// may be remembered for 9 minutes. The leader looks up IDs, and decides when to start a page and which pages to delete.
 //
-// An ID counts only while a subscription that the message was stored for still exists. If only younger subscriptions
-// remain, a resent message is stored again.
+// An ID counts only while a subscription that the message was stored for still exists. If only younger subscriptions remain, a
+// resent message is stored again.
 type DedupIndex struct {
 	m     *Machine
 	pages map[uint64]*dedupPage // by number
 	bytes account.Tally         // estimated memory use
 }
 
-// DedupWindow bounds how long a message ID is remembered: until Millis have passed, or until the producer has
-// published Messages more messages to the topic.
+// DedupWindow bounds how long a message ID is remembered: until Millis have passed, or until the producer has published Messages
+// more messages to the feed.
 type DedupWindow struct {
 	Millis   uint64
 	Messages uint64
@@ -36,12 +37,12 @@ type DedupWindow struct {
 // pagesPerWindow is the number of pages that a full window is divided into.
 const pagesPerWindow = 8
 
-// minPageMessages is the page size for a producer with few IDs. Small pages keep eviction under memory pressure
-// fine-grained. Smaller ones would slow down the lookup of a new ID, which probes every page.
+// minPageMessages is the page size for a producer with few IDs. Small pages keep eviction under memory pressure fine-grained.
+// Even smaller pages would slow down the lookup of a new ID, which probes every page.
 const minPageMessages = 500
 
-// minRetainedIDs is the number of recent IDs that eviction leaves to a producer while others have more. It matches the
-// number of publishes that a link can have unsettled.
+// minRetainedIDs is the number of recent IDs that eviction leaves to a producer while other producers have more. The value
+// matches the number of publishes that a link can have unsettled.
 const minRetainedIDs = 1000
 
 // Estimated memory use of a page and of one ID.
@@ -53,16 +54,16 @@ const (
 // DedupBytes estimates the memory needed to remember the given number of message IDs.
 func DedupBytes(messages uint64) int64 { return int64(messages) * dedupEntryBytes }
 
-// keySet holds the message IDs of a topic. A fork (see rebind.go) shares the set of the topic that it was made from, so an
-// edited subscription still recognizes the messages that were stored before the edit. Copying the IDs instead would stall
-// the shard for a large set, and the memory for the copy could evict other IDs.
+// keySet holds the message IDs of a feed. A fork (see rebind.go) shares the keySet of the original feed, so an edited
+// subscription still recognizes the messages that were stored before the edit. Copying the IDs instead would stall the shard for
+// a large set, and the memory for the copy could evict other IDs.
 type keySet struct {
-	id        uint64                     // of the topic that created the set, which may have been deleted since
-	feeds     int                        // how many topics use the set
+	id        uint64                     // the ID of the feed that created the set; that feed may be deleted
+	feeds     int                        // how many feeds use the set
 	producers map[model.Digest]*producer // allocated on first use
 }
 
-// shareKeys makes a new topic use an existing set instead of its own.
+// shareKeys makes a new feed use an existing keySet instead of its own.
 func (t *feed) shareKeys(keys *keySet) {
 	t.keys = keys
 	keys.feeds++
@@ -85,11 +86,11 @@ type dedupPage struct {
 	first, last int64                   // times of the first and last message
 	seqs        map[model.Digest]uint32 // seq of each message, relative to base
 	highest     uint64                  // highest Ordinal of the IDs; 0 if none
-	highestAt   uint64                  // seq of that message
+	highestAt   uint64                  // seq of the message with the highest Ordinal
 }
 
-// Ordinal returns the number that a numeric message ID encodes, or 0 if the ID is a hash. A numeric ID starts with
-// eight zero bytes. A producer that uses such IDs publishes them in increasing order.
+// Ordinal returns the number that a numeric message ID encodes, or 0 if the ID is a hash. A numeric ID starts with eight zero
+// bytes. A producer publishes numeric IDs in increasing order.
 func Ordinal(id model.Digest) uint64 {
 	if binary.BigEndian.Uint64(id[:8]) != 0 {
 		return 0
@@ -124,9 +125,9 @@ func (d *DedupIndex) addID(page *dedupPage, id model.Digest, seq uint64, time in
 		page.highest = n
 		page.highestAt = seq
 	}
-	// The page may have the ID already, and it then does not grow.
+	// The page does not grow if it already has the ID.
 	before := len(page.seqs)
-	// Saturating makes the message look older than it is, which can cause a duplicate but never a loss.
+	// The offset saturates at math.MaxUint32. The message then looks older, which can cause a duplicate but never a loss.
 	page.seqs[id] = uint32(min(seq-page.base, math.MaxUint32))
 	d.bytes.Add(page.user, int64(len(page.seqs)-before)*dedupEntryBytes)
 }
@@ -156,17 +157,17 @@ func (page *dedupPage) contains(id model.Digest, after uint64) bool {
 
 // accepts reports whether the page can take another ID. total is the producer's number of IDs in all pages.
 func (page *dedupPage) accepts(window DedupWindow, now int64, total int) bool {
-	// Pages grow with the producer's number of IDs, so that a lookup probes few of them. But a page is forgotten as a
-	// whole, so it covers only a fraction of the window, both in messages and in time.
+	// Pages grow with the producer's number of IDs, so that a lookup probes few pages. But a page is deleted as a whole, so a
+	// page may cover only a fraction of the window, both in messages and in time.
 	limit := min(max(uint64(total/pagesPerWindow), minPageMessages), max(window.Messages/pagesPerWindow, 1))
 	hasRoom := uint64(len(page.seqs)) < limit
 	isRecent := uint64(max(now-page.first, 0)) < max(window.Millis/pagesPerWindow, 1)
 	return page.window == window && !page.expired(now) && hasRoom && isRecent
 }
 
-// Find reports whether the topic has already stored a message with key k for a subscription that still exists. If not,
-// it also returns the page that the ID should go into, or 0 if a new page with the given window is needed. It ignores
-// the pages in deleting, which must be sorted.
+// Find reports whether the feed has already stored a message with key k for a subscription that still exists. If not, Find also
+// returns the page that the ID should go into, or 0 if a new page with the given window is needed. The pages in deleting, which
+// must be sorted, are ignored.
 func (d *DedupIndex) Find(feed uint64, k *DedupKey, window DedupWindow, now int64, deleting []uint64) (found bool, page uint64) {
 	d.m.mu.RLock()
 	defer d.m.mu.RUnlock()
@@ -181,7 +182,7 @@ func (d *DedupIndex) Find(feed uint64, k *DedupKey, window DedupWindow, now int6
 		if _, gone := slices.BinarySearch(deleting, page.number); gone {
 			continue
 		}
-		// A message at or before firstStart precedes all of the topic's current subscriptions, so it does not count.
+		// A message at or before firstStart precedes all of the feed's current subscriptions, and does not count.
 		if page.contains(k.ID, t.firstStart) && !page.expired(now) {
 			return true, 0
 		}
@@ -194,9 +195,9 @@ func (d *DedupIndex) Find(feed uint64, k *DedupKey, window DedupWindow, now int6
 	return false, page
 }
 
-// Superseded reports whether the topic has stored a later message of k's producer for a subscription that still exists.
-// If so, and k is not a duplicate, then k was refused or had no subscribers, and storing it now would break the order.
-// Only numeric IDs can be superseded.
+// Superseded reports whether the feed has stored a later message of k's producer for a subscription that still exists. If so, and
+// k is not a duplicate, then k was refused or had no subscribers, and storing k now would break the producer's order. Only
+// numeric IDs can be superseded.
 func (d *DedupIndex) Superseded(feed uint64, k *DedupKey) bool {
 	n := Ordinal(k.ID)
 	if n == 0 {
@@ -221,8 +222,8 @@ func (d *DedupIndex) Usage() (messages int, bytes int64) {
 	return int(bytes-int64(len(d.pages))*pageBytes) / dedupEntryBytes, bytes
 }
 
-// RecentBytes returns the estimated memory use of the pages that hold each producer's last minRetainedIDs. Eviction takes
-// these last, because a resend after a failover needs them.
+// RecentBytes returns the estimated memory use of the pages that hold each producer's last minRetainedIDs. These pages are
+// evicted last, because they detect the resends after a failover.
 func (d *DedupIndex) RecentBytes() (bytes uint64) {
 	d.m.mu.RLock()
 	defer d.m.mu.RUnlock()
@@ -247,7 +248,7 @@ func (d *DedupIndex) HeldBy(user string) int64 {
 	return d.bytes.Held(user)
 }
 
-// Exceeds reports whether the IDs use more than maxBytes, or those of one user more than its share of that.
+// Exceeds reports whether all IDs use more than maxBytes, or one user's IDs use more than that user's share of maxBytes.
 func (d *DedupIndex) Exceeds(maxBytes int64) bool {
 	d.m.mu.RLock()
 	defer d.m.mu.RUnlock()
@@ -255,9 +256,9 @@ func (d *DedupIndex) Exceeds(maxBytes int64) bool {
 	return excess > 0 || d.bytes.Total() > maxBytes
 }
 
-// ObsoletePages returns the sorted numbers of the pages that have left their window, by age or by message count. If the
-// remaining pages exceed maxBytes, as in Exceeds, it evicts enough of them to get somewhat below that. evicted counts the
-// IDs in those, by user.
+// ObsoletePages returns the sorted numbers of the pages that have left their window, by age or by message count. If the remaining
+// pages exceed maxBytes, as in Exceeds, the list also includes enough evicted pages to get a sixteenth of maxBytes below the
+// limit. evicted counts the IDs in the evicted pages, by user.
 func (d *DedupIndex) ObsoletePages(now, maxBytes int64) (list []uint64, evicted map[string]int) {
 	d.m.mu.RLock()
 	defer d.m.mu.RUnlock()
@@ -286,7 +287,7 @@ func (d *DedupIndex) ObsoletePages(now, maxBytes int64) (list []uint64, evicted 
 		evicted[page.user] += len(page.seqs)
 	}
 	slack := maxBytes / 16 // so that the next batch need not evict again
-	// A user that exceeds its share loses its own IDs first, before other users lose any.
+	// If a user exceeds its share, evict that user's IDs before the IDs of other users.
 	if user, excess := bytes.Excess(maxBytes); excess > 0 {
 		evictPages(left[user], excess+slack, evict)
 	}
@@ -300,9 +301,12 @@ func (d *DedupIndex) ObsoletePages(now, maxBytes int64) (list []uint64, evicted 
 	return list, evicted
 }
 
-// evictPages calls evict until it has freed the given number of bytes or no page is left. It takes the oldest pages of
-// the largest producers: first down to minRetainedIDs each, then down to one page each. Only then does it evict
-// producers entirely, least recently active first. left has the pages of each producer, and is modified.
+// evictPages calls evict until the given number of bytes is freed or no page is left. left has the pages of each producer, and is
+// modified. Eviction has three stages:
+//
+//  1. Evict the oldest pages of the largest producers, down to minRetainedIDs for each producer.
+//  2. Continue in the same way, down to one page for each producer.
+//  3. Evict producers entirely, least recently active first.
 func evictPages(left [][]*dedupPage, bytes int64, evict func(*dedupPage)) {
 	drop := func(i int) {
 		bytes -= left[i][0].bytes()
@@ -316,7 +320,7 @@ func evictPages(left [][]*dedupPage, bytes int64, evict func(*dedupPage)) {
 		for _, pages := range left {
 			largest = max(largest, bytesOf(pages))
 		}
-		// Lower a cap on the producers' size by a quarter per round, so that the largest ones shrink first.
+		// Lower a cap on the producers' size by a quarter per round, so that the largest producers shrink first.
 		for share := largest; bytes > 0 && share > 0; share -= share/4 + 1 {
 			for i := range left {
 				for bytes > 0 && len(left[i]) > 1 && bytesOf(left[i]) >= share && messagesOf(left[i][1:]) >= minimum {
@@ -334,7 +338,7 @@ func evictPages(left [][]*dedupPage, bytes int64, evict func(*dedupPage)) {
 
 // obsoletePages returns the number of leading pages that have left their window.
 func (p *producer) obsoletePages(now int64) int {
-	// since counts the producer's messages after the current page. All pages before an obsolete one are obsolete too.
+	// since counts the producer's messages after the current page. All pages before an obsolete page are obsolete too.
 	since := uint64(0)
 	for i, page := range slices.Backward(p.pages) {
 		if page.expired(now) || since >= page.window.Messages {

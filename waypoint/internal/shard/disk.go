@@ -6,7 +6,7 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// withDiskLimit returns l with max-bytes lowered to diskLimit, which is 0 if there is none.
+// withDiskLimit returns l with max-bytes lowered to diskLimit. A diskLimit of 0 means no disk limit.
 func withDiskLimit(l model.Limits, diskLimit uint64) model.Limits {
 	if l.MaxBytes == 0 || (diskLimit != 0 && diskLimit < l.MaxBytes) {
 		l.MaxBytes = diskLimit
@@ -19,7 +19,7 @@ func (c *cursor) sizeLimits() model.Limits { return withDiskLimit(c.limits, c.st
 // SizeLimits returns the limits to enforce on the backlog's size: Limits, with max-bytes lowered to Status.DiskLimit.
 func (c *Cursor) SizeLimits() model.Limits { return withDiskLimit(c.Limits, c.Status.DiskLimit) }
 
-// BytesCause returns the origin of the max-bytes in SizeLimits: model.CauseMaxBytes or model.CauseDisk.
+// BytesCause returns which limit determines the max-bytes in SizeLimits: model.CauseMaxBytes or model.CauseDisk.
 func (c *Cursor) BytesCause() model.Cause {
 	if c.SizeLimits().MaxBytes != c.Limits.MaxBytes {
 		return model.CauseDisk
@@ -40,15 +40,15 @@ func (m *Machine) WithoutDiskLimit(minBytes uint64) []uint64 {
 
 func (c *cursor) diskBytes() uint64 { return c.backlog().Bytes + c.annotationBytes }
 
-// FeedSize measures the backlogs and histories of one topic, with their annotations, in bytes.
+// FeedSize measures the backlogs and histories of one feed, including annotations, in bytes.
 type FeedSize struct {
-	Needed  uint64 // what they keep on disk; a message that several of them share counts once
-	Largest uint64 // the largest of them
-	Payer   string // the user that is charged for the largest
-	Removed uint64 // stored in addition to Needed, for removed subscriptions that can be restored and for kept drops
+	Needed  uint64 // what the backlogs and histories keep on disk; a shared message counts once
+	Largest uint64 // the size of the largest backlog or history
+	Payer   string // the user that is charged for Largest
+	Removed uint64 // stored in addition to Needed, for restorable removed subscriptions and recoverable drops
 }
 
-// updateNonEmpty must be called when a topic may have stored its first message or deleted its last.
+// updateNonEmpty updates Machine.nonEmptyFeeds. Call it when a feed may have become empty or non-empty.
 func (m *Machine) updateNonEmpty(t *feed) {
 	if t.stored().Messages > 0 {
 		m.nonEmptyFeeds.set(t.id, t)
@@ -57,7 +57,7 @@ func (m *Machine) updateNonEmpty(t *feed) {
 	}
 }
 
-// FeedSizes returns the size of every topic that stores a message. Like Topics, it is not a consistent snapshot.
+// FeedSizes returns the size of every feed that stores a message. As with Feeds, the result is not a consistent snapshot.
 func (m *Machine) FeedSizes() []FeedSize {
 	m.mu.RLock()
 	feeds := slices.Collect(m.nonEmptyFeeds.from(0))
@@ -71,7 +71,7 @@ func (t *feed) size() (s FeedSize) {
 	var annotations FeedSize
 	for _, c := range t.cursors {
 		if c.status.Removed {
-			// Its backlog stays on disk only so that the subscription can be restored.
+			// The backlog stays on disk only so that the subscription can be restored.
 			s.Removed += c.backlog().Bytes
 			annotations.Removed += c.annotationBytes
 			continue
@@ -88,7 +88,7 @@ func (t *feed) size() (s FeedSize) {
 	s.Needed = min(s.Needed, stored)
 	_, recoverable := t.recoverableBytes()
 	s.Removed = min(s.Removed+recoverable, stored-s.Needed)
-	// Each subscription has its own annotations.
+	// Annotations are not shared between subscriptions, so add them in full.
 	s.Needed += annotations.Needed
 	s.Removed += annotations.Removed
 	return s

@@ -8,58 +8,64 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// A cursor's drop log records which messages it has dropped, when and why (G17). It is a set of disjoint runs. Apply adds
-// a run with each drop, and the leader changes its state:
+// A cursor's drop log records which messages the cursor has dropped, when and why (G17). The log is a set of disjoint drop
+// extents (DropExtent). Apply adds an extent with each drop, and the leader's commands change the extent's state:
 //
 //	drop ──> recoverable ──┬── Redeliver ──> redelivered
 //	  │                    └── EditDrops ──> erased or moved
 //	  └────> erased
 //
-// A sweep passes over recoverable runs, so their messages stay on disk without being copied. Nothing else treats them as
-// needed: floors, limits and dispatch know only that they are settled.
+// For example, with a keep-dropped of one hour, max-messages drops the messages 101..150, and 4 s later 151..200. Both drops lie
+// within extentPeriod, so they merge into the recoverable extent 101..200. Redelivering message 120 splits that extent into
+// 101..119 (recoverable), 120 (redelivered) and 121..200 (recoverable).
 //
-// The log is bounded by folding runs into one sum for each cause. The leader decides when, because the bound is the
-// node's memory. A fixed bound per cursor was rejected. A slow consumer under drop-oldest adds a run with each
-// acknowledgement, so one cursor needs 100,000 runs where most need none.
+// A Sweep skips recoverable extents, so recoverable messages stay on disk without being copied. Nothing else treats these
+// messages as needed: to floors, limits and dispatch they are simply settled.
 //
-// A publish does not visit suspended cursors. What such a cursor has missed since its log last changed is therefore an
-// implied run, which ends at the head of the topic.
+// To bound the log, extents are folded into one sum for each cause (FoldedDrops). The leader decides when to fold, because the
+// bound is the node's memory. A fixed bound per cursor was rejected: a slow consumer under drop-oldest adds an extent with each
+// acknowledgement, so one cursor needs 100,000 extents while most need none.
+//
+// A publish does not visit suspended cursors. The messages that a suspended cursor has dropped since its log last changed
+// therefore form an implied extent, which is not stored and ends at the head of the feed.
 
 // DropState says whether a dropped message can still be redelivered, and if not, why.
 type DropState uint8
 
 // The values are part of the storage format.
 const (
-	DropErased      DropState = iota // it cannot be recovered
-	DropRecoverable                  // it can be read and redelivered
+	DropErased      DropState = iota // the message cannot be recovered
+	DropRecoverable                  // the message can be read and redelivered
 	DropRedelivered                  // a copy has joined the backlog
-	DropMoved                        // it went to a dead-letter queue, or back from one
+	DropMoved                        // the message has moved to or back from a dead-letter queue
 
 	numDropStates
 )
 
-// DropExtent is consecutive messages of a topic that a cursor has dropped for one cause, and that share a state.
+// DropExtent is an extent, the unit of a drop log: a range of consecutive messages of a feed that one cursor has dropped for the
+// same Cause, and that have the same State. One extent can describe any number of messages.
 type DropExtent struct {
 	Range
-	First, Last int64 // the times of the drops, in elapsed milliseconds
+	First, Last int64 // the times of the earliest and latest drop, in elapsed milliseconds
 	Cause       model.Cause
 	State       DropState
 }
 
-// FoldedDrops is the sum of the runs of one cause that have left a drop log. None of their messages is kept.
+// FoldedDrops is the sum of the extents of one cause that were removed to shrink a drop log. The folded messages are not
+// recoverable.
 type FoldedDrops struct {
-	From, Through      uint64 // bound their seqs
+	From, Through      uint64 // the lowest and highest seq of the folded extents
 	First, Last        int64  // as in DropExtent
 	Cause              model.Cause
 	Totals             Totals
-	Redelivered, Moved uint64 // the messages that had these states
+	Redelivered, Moved uint64 // how many messages were in DropRedelivered and DropMoved
 }
 
-// A drop log sorts its runs into tiers. When it must give some up, it starts with the lowest tier.
+// A drop log sorts its extents into tiers. When the log must shrink, the lowest tier is folded first.
 const (
 	tierClosed   = iota // not recoverable
-	tierOverflow        // recoverable
-	tierFailed          // recoverable, and its consumer has failed at it
+	tierOverflow        // recoverable, for any cause but those of tierFailed
+	tierFailed          // recoverable, and dropped for a rejection or max-deliveries
 	numTiers
 )
 
@@ -76,15 +82,15 @@ func (r *DropExtent) tier() int {
 // DropLog is the drop log of one cursor.
 type DropLog struct {
 	Folded      []FoldedDrops
-	Recoverable Totals // the sum over the recoverable runs
-	Redelivered uint64 // all messages that were ever redelivered
+	Recoverable Totals // the sum over the recoverable extents
+	Redelivered uint64 // how many messages were ever redelivered
 
 	tiers [numTiers]seqMap[DropExtent] // by From
 }
 
-// DropLog returns a snapshot of a subscription's drop log, which is empty if it has no cursor. It takes constant time.
+// DropLog returns a snapshot of a subscription's drop log, in constant time. The log is empty if the subscription has no cursor.
 func (m *Machine) DropLog(sub uint64) *DropLog {
-	m.mu.Lock() // for the snapshots
+	m.mu.Lock() // taking a snapshot needs the write lock
 	defer m.mu.Unlock()
 	c := m.cursors[sub]
 	if c == nil || c.drops == nil {
@@ -114,7 +120,7 @@ func (l *DropLog) remove(extent DropExtent) {
 	}
 }
 
-// len returns the number of runs. l may be nil.
+// len returns the number of extents. l may be nil.
 func (l *DropLog) len() (n int) {
 	if l == nil {
 		return 0
@@ -125,13 +131,13 @@ func (l *DropLog) len() (n int) {
 	return n
 }
 
-// Next returns the first run that ends at or after seq.
+// Next returns the first extent that ends at or after seq.
 func (l *DropLog) Next(seq uint64) (DropExtent, bool) { return l.next(tierClosed, seq) }
 
-// NextRecoverable is like Next for the recoverable runs.
+// NextRecoverable is like Next, but considers only recoverable extents.
 func (l *DropLog) NextRecoverable(seq uint64) (DropExtent, bool) { return l.next(tierOverflow, seq) }
 
-// IsRecoverable reports whether the message at seq, which must be one of the cursor's topic, is in a recoverable run.
+// IsRecoverable reports whether the message at seq is in a recoverable extent. The message must belong to the cursor's feed.
 func (l *DropLog) IsRecoverable(seq uint64) bool {
 	extent, ok := l.NextRecoverable(seq)
 	return ok && extent.From <= seq
@@ -149,7 +155,7 @@ func (l *DropLog) next(lowestTier int, seq uint64) (first DropExtent, found bool
 	return first, found
 }
 
-// Extents yields all runs, in no particular order.
+// Extents yields all extents, in no particular order.
 func (l *DropLog) Extents(yield func(DropExtent) bool) {
 	for i := range l.tiers {
 		for extent := range l.tiers[i].from(0) {
@@ -160,12 +166,12 @@ func (l *DropLog) Extents(yield func(DropExtent) bool) {
 	}
 }
 
-// RecoverableTiers returns the recoverable runs in two sequences that are ordered by seq: first overflow, and then failed messages.
+// RecoverableTiers returns the recoverable extents in two sequences, each ordered by seq: first tierOverflow, then tierFailed.
 func (l *DropLog) RecoverableTiers() []iter.Seq[DropExtent] {
 	return []iter.Seq[DropExtent]{l.tiers[tierOverflow].from(0), l.tiers[tierFailed].from(0)}
 }
 
-// Bounds returns the lowest and the highest seq in the log, or zeros if it is empty.
+// Bounds returns the lowest and the highest seq in the log, or zeros if the log is empty.
 func (l *DropLog) Bounds() (from, through uint64) {
 	all := l.coveringRange(tierClosed)
 	for _, f := range l.Folded {
@@ -174,7 +180,7 @@ func (l *DropLog) Bounds() (from, through uint64) {
 	return all.From, all.Through
 }
 
-// coveringRange returns the smallest range that contains all runs from a tier up, or the zero Range.
+// coveringRange returns the smallest range that contains all extents of lowestTier and above, or the zero Range.
 func (l *DropLog) coveringRange(lowestTier int) (all Range) {
 	for i := lowestTier; i < numTiers; i++ {
 		first, _ := l.tiers[i].atOrAfter(0)
@@ -184,7 +190,7 @@ func (l *DropLog) coveringRange(lowestTier int) (all Range) {
 	return all
 }
 
-// newExtent returns the run for messages that c drops at the given time.
+// newExtent returns the extent for messages that c drops at the given time.
 func (c *cursor) newExtent(r Range, cause model.Cause, time int64) DropExtent {
 	extent := DropExtent{Range: r, First: time, Last: time, Cause: cause}
 	if cause.IsRecoverable() && c.limits.KeepsDropped() {
@@ -193,7 +199,7 @@ func (c *cursor) newExtent(r Range, cause model.Cause, time int64) DropExtent {
 	return extent
 }
 
-// impliedExtent returns what a suspended cursor has missed and not logged yet, with the given time.
+// impliedExtent returns the messages that c has dropped while suspended and has not logged yet, as an extent with the given time.
 func (c *cursor) impliedExtent(time int64) (DropExtent, bool) {
 	s := &c.suspension
 	if s.cause == 0 || c.isHistory() || s.logged.Totals == c.feed.head.Totals {
@@ -202,7 +208,7 @@ func (c *cursor) impliedExtent(time int64) (DropExtent, bool) {
 	return c.newExtent(between(s.logged, c.feed.head), s.cause, time), true
 }
 
-// impliedRecoverable returns the range of the implied run if that is recoverable, and otherwise the zero Range.
+// impliedRecoverable returns the range of the implied extent if the extent is recoverable, and otherwise the zero Range.
 func (c *cursor) impliedRecoverable() Range {
 	if extent, _ := c.impliedExtent(0); extent.State == DropRecoverable {
 		return extent.Range
@@ -210,7 +216,7 @@ func (c *cursor) impliedRecoverable() Range {
 	return Range{}
 }
 
-// recoverable returns the totals of the dropped messages that c keeps.
+// recoverable returns the totals of c's recoverable messages.
 func (c *cursor) recoverable() Totals {
 	if c.drops == nil {
 		return Totals{}
@@ -227,8 +233,8 @@ func (c *cursor) nextRecoverable(seq uint64) (Range, bool) {
 	return implied, implied.Through >= seq
 }
 
-// recoverableBytes returns the sum of what the topic's cursors keep, and an upper bound on what that takes on disk. The two
-// differ by far if many cursors have dropped the same messages.
+// recoverableBytes returns the sum of the recoverable bytes of the feed's cursors, and an upper bound on the disk space of these
+// messages. The sum is much larger if many cursors have dropped the same messages.
 func (t *feed) recoverableBytes() (sum, onDisk uint64) {
 	var all Range
 	for _, c := range t.dropping {
@@ -238,19 +244,19 @@ func (t *feed) recoverableBytes() (sum, onDisk uint64) {
 	return sum, min(sum, all.Totals().Bytes, t.stored().Bytes)
 }
 
-// DropUsage is what one drop log takes.
+// DropUsage describes the memory and disk space that one drop log uses.
 type DropUsage struct {
 	Sub                uint64
 	Payer              string
 	RecoverableExtents uint64
-	ClosedExtents      uint64 // those that are not recoverable
+	ClosedExtents      uint64 // the extents that are not recoverable
 	RecoverableBytes   uint64
-	DiskBytes          uint64 // RecoverableBytes, with the messages that several cursors keep divided among them
-	LimitBytes         uint64 // keep-dropped-bytes, or 0 if the subscription is to keep nothing
-	Unlogged           bool   // it has an implied run, which any EditDrops records
+	DiskBytes          uint64 // RecoverableBytes, with shared messages divided among the cursors
+	LimitBytes         uint64 // keep-dropped-bytes, or 0 if the subscription keeps no dropped messages
+	Unlogged           bool   // the cursor has an implied extent, which any EditDrops logs
 }
 
-// DropUsages returns the usage of every drop log. Like Topics, it is not a consistent snapshot.
+// DropUsages returns the usage of every drop log. As with Feeds, the result is not a consistent snapshot.
 func (m *Machine) DropUsages() (list []DropUsage) {
 	m.mu.RLock()
 	feeds := slices.Collect(m.droppingFeeds.from(0))

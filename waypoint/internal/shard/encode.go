@@ -8,14 +8,14 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// Flags for the optional fields of an encoded Publish, in the order of the fields. Their byte is full. Further flags
-// belong in the extension.
+// Flags for the optional fields of an encoded StreamPublish. The fields are encoded in the order of the flags, except that the
+// key's User directly follows the key. All eight bits are used, so further flags belong in the extension.
 const (
 	publishNewAddress    = 1 << iota // the address, on its first use in the command
 	publishExpiry                    // TTL, Until
 	publishUpload                    // Upload, TailSize
 	publishKey                       // Producer, ID, Page
-	publishFilteredFeeds             // a count, then Topic and Page of each
+	publishFilteredFeeds             // a count, then Feed and Page of each entry
 	publishDelay                     // Millis, Until
 	publishKeyUser                   // the key's User
 	publishGroup                     // Group
@@ -32,7 +32,7 @@ func (c *Command) Encode(b []byte) []byte { return c.EncodeAt(b, pb.BaseVersion)
 
 // EncodeAt appends the command to b, in the format of a feature level that the cluster has reached.
 func (c *Command) EncodeAt(b []byte, level uint32) []byte {
-	// Append the header, then insert its length. That saves a second pass over it to compute the size.
+	// Append the header, then insert the length before it. That saves a second pass over the header to compute the size.
 	start := len(b)
 	b = appendProto(b, c.header(level))
 	var length [binary.MaxVarintLen64]byte
@@ -60,7 +60,7 @@ func (c *Command) EncodeAt(b []byte, level uint32) []byte {
 	return b
 }
 
-// header returns the protobuf part of the encoding. For the operations that follow it in binary form, it has counts.
+// header returns the protobuf part of the encoding. For the operations that follow in binary form, the header has only counts.
 func (c *Command) header(level uint32) *pb.ShardCommand {
 	h := &pb.ShardCommand{
 		MinVersion: level,
@@ -155,8 +155,8 @@ func appendRanges(b []byte, ranges []Range) []byte {
 	return b
 }
 
-// appendRange encodes the end of r as differences from its start, which are small. They are signed so that an invalid
-// range survives encoding, and Apply can report it.
+// appendRange encodes the end of r as differences from the start, which are small. The differences are signed, so that an invalid
+// range survives encoding and Apply can report the fault.
 func appendRange(b []byte, r *Range) []byte {
 	b = binary.AppendUvarint(b, r.From)
 	b = binary.AppendVarint(b, int64(r.Through-r.From))
@@ -235,7 +235,7 @@ type addressTable struct {
 	count int
 }
 
-// index returns the number of an address, and assigns the next number to a new one.
+// index returns the number of an address. A new address gets the next number.
 func (t *addressTable) index(address string) (i int, isNew bool) {
 	if i := slices.Index(t.first[:min(t.count, len(t.first))], address); i >= 0 {
 		return i, false

@@ -6,33 +6,34 @@ import (
 	"github.com/posthouse/posthouse/raft/clustertime"
 )
 
-// ExpiryTracker tells the leader when to check a subscription for messages that exceed max-age or have expired, so that
-// the other subscriptions cost nothing. A cursor has at most one deadline for each of two rules:
+// ExpiryTracker tells the leader when to check a subscription for messages that exceed max-age or have expired, so that the other
+// subscriptions cost nothing. A cursor has at most one deadline for each of two rules:
 //
-//   - max-age. The time of a cursor's oldest message is on disk and changes with every acknowledgement, but it only moves
-//     forward. So the tracker keeps a lower bound on it, and reads the real time only when the bound would violate
-//     max-age. That takes about one read per cursor and max-age period, however many messages are acknowledged.
-//   - TTL. An expired message is dropped once it is at the front of a backlog: the oldest message that is not in flight.
-//     Only the leader knows which one that is, so it checks the front and reports when to check again. Any change of the
-//     front schedules a check, at most once per minCheckInterval. A late check is harmless, because the leader also checks
-//     each message that it delivers.
+//   - max-age. The time of a cursor's oldest message is on disk and changes with every acknowledgement, but only moves forward.
+//     So the tracker keeps a lower bound on that time, and reads the real time only when the bound would violate max-age. For
+//     example, with a max-age of one hour and a bound of 12:00, the tracker reads at 13:00. If the oldest message is then from
+//     12:59, the next read is at 13:59, however many messages are acknowledged in between.
+//   - TTL. An expired message is dropped once it is at the front of a backlog, meaning the oldest message that is not in flight.
+//     Only the leader knows which message is at the front, so the leader checks the front and reports when to check again. Any
+//     change of the front schedules a check, at most once per minCheckInterval. A late check is harmless, because the leader also
+//     checks each message before delivery.
 //
-// If a rule cannot apply to anything in the backlog, the cursor has no deadline for it and is parked with its topic. The
-// next message that the rule applies to marks the topic, and the leader's next call schedules the parked cursors. Apply
-// therefore does no work per cursor.
+// If a rule cannot apply to anything in the backlog, the cursor has no deadline for that rule and is parked in a list of its
+// feed. The next message that the rule applies to marks the list as awake, and the leader's next call schedules the parked
+// cursors. Apply therefore does no work per cursor.
 //
-// The rules take turns, and each serves its earliest deadline first. With one order for both, thousands of subscriptions
-// that keep exceeding max-age would delay every TTL by a whole round.
+// Due alternates between the rules, and serves each rule's earliest deadline first. With a single queue for both rules, thousands
+// of subscriptions that keep exceeding max-age would delay every TTL check by a whole round.
 //
-// Only the leader uses the tracker. It is derived from the replicated state, and never affects the outcome of Apply.
+// Only the leader uses the tracker. The tracker is derived from the replicated state, and never affects the outcome of Apply.
 type ExpiryTracker struct {
 	m     *Machine
 	heaps [numExpiryRules]cursorHeap // by deadline
 	turn  expiryRule                 // the rule that goes first in the next call to Due
-	awake []*parkedCursors           // those whose topic has received a message for them
+	awake []*parkedCursors           // the lists that a new message has woken
 }
 
-// expiryRule is one of the two reasons for which time drops a message.
+// expiryRule is one of the two time limits that drop a message.
 type expiryRule int
 
 const (
@@ -58,20 +59,21 @@ type expirySchedule struct {
 	lastTTLCheck int64
 }
 
-// parkedCursors holds the cursors of one topic that wait for a message that one rule applies to.
+// parkedCursors holds the cursors of one feed that have no deadline for a rule until the feed stores a message that the rule
+// applies to.
 type parkedCursors struct {
 	rule    expiryRule
 	cursors []*cursor
-	awake   bool  // such a message has arrived
-	first   int64 // while awake, the earliest time at which one was stored (max-age) or needs a check (TTL)
+	awake   bool  // a message that the rule applies to has arrived
+	first   int64 // While awake, the earliest time at which such a message was stored (max-age) or needs a check (TTL).
 }
 
-// ExpiryCheck is a subscription whose deadline for one rule has passed. Neither flag is set if that was the deadline for
-// max-age, and it was early.
+// ExpiryCheck is a subscription whose deadline for one rule has passed. Neither flag is set if a max-age deadline turned out to
+// be early.
 type ExpiryCheck struct {
 	Sub     uint64
-	OverAge bool // its oldest message exceeds max-age
-	TTL     bool // the message at its front may have expired
+	OverAge bool // the oldest message exceeds max-age
+	TTL     bool // the message at the front of the backlog may have expired
 }
 
 func (e *ExpiryTracker) reset() {
@@ -93,7 +95,7 @@ func (e *ExpiryTracker) firstDeadline(rule expiryRule) int64 {
 	return e.deadline(e.heaps[rule].top(), rule)
 }
 
-// Next returns the elapsed time of the next check, or false if there is none. It may be early, but is never late.
+// Next returns the elapsed time of the next check, or false if no check is scheduled. The time may be early, but is never late.
 func (e *ExpiryTracker) Next() (int64, bool) {
 	e.m.mu.Lock()
 	defer e.m.mu.Unlock()
@@ -102,12 +104,13 @@ func (e *ExpiryTracker) Next() (int64, bool) {
 	return next, next != Never
 }
 
-// Due returns up to limit checks that are due at now, in the order in which to handle them. It takes at most one storage
-// read for each. A check is returned again until it is passed to Checked. The checks are valid even if a read has failed.
+// Due returns up to limit checks that are due at now, in the order in which the leader should handle them. Each check costs at
+// most one storage read. A check is returned again until the leader passes it to Checked. The checks are valid even if Due also
+// returns a read error.
 func (e *ExpiryTracker) Due(now int64, limit int) ([]ExpiryCheck, error) {
 	due := e.findDue(now, limit)
 	checks := make([]ExpiryCheck, len(due))
-	oldest := map[backlogStart]int64{} // cursors with the same start share a read
+	oldest := map[backlogStart]int64{} // cursors with the same feed and floor share a read
 	var failure error
 	for i, d := range due {
 		checks[i] = ExpiryCheck{Sub: d.c.sub, TTL: d.rule == ruleTTL}
@@ -129,25 +132,26 @@ func (e *ExpiryTracker) Due(now int64, limit int) ([]ExpiryCheck, error) {
 	return checks, failure
 }
 
-// dueCursor is a cursor as findDue saw it.
+// dueCursor is a snapshot of a due cursor, taken by findDue.
 type dueCursor struct {
 	c        *cursor
 	rule     expiryRule
 	deadline int64
 	start    backlogStart
-	empty    bool // it has no backlog
+	empty    bool // the cursor has no backlog
 }
 
 type backlogStart struct{ feed, floor uint64 }
 
-// findDue returns the first cursors that are due. They stay due, except that it parks those that max-age cannot apply to.
+// findDue returns up to limit cursors that are due. The cursors stay due, except that a cursor with an empty backlog is parked
+// for max-age.
 func (e *ExpiryTracker) findDue(now int64, limit int) (due []dueCursor) {
 	e.m.mu.Lock()
 	defer e.m.mu.Unlock()
 	e.scheduleAwake()
 	for rule := e.turn; len(due) < limit; rule = rule.other() {
 		if e.firstDeadline(rule) > now {
-			// This rule has nothing due, so the other one takes its turn.
+			// Nothing is due for this rule, so try the other rule.
 			rule = rule.other()
 		}
 		deadline := e.firstDeadline(rule)
@@ -155,7 +159,7 @@ func (e *ExpiryTracker) findDue(now int64, limit int) (due []dueCursor) {
 			break
 		}
 		c := e.heaps[rule].top()
-		// Remove the cursor only to reach the next one. The loop below puts it back.
+		// Remove the cursor only to reach the next cursor in the heap. The loop below puts the removed cursors back.
 		e.heaps[rule].remove(c)
 		start := backlogStart{c.feed.id, c.floor.Seq}
 		due = append(due, dueCursor{c: c, rule: rule, deadline: deadline, start: start, empty: c.backlog() == Totals{}})
@@ -170,10 +174,11 @@ func (e *ExpiryTracker) findDue(now int64, limit int) (due []dueCursor) {
 	return due
 }
 
-// Checked records that the leader has handled a check at now. If the subscription stays due, it goes behind the others.
+// Checked records that the leader has handled a check at now. A subscription that stays due goes behind the other due
+// subscriptions.
 //
-// nextTTL is ignored unless check.TTL is set. It is when the message at the front expires: Never if it does not, or 0 if
-// there is no such message.
+// nextTTL is ignored unless check.TTL is set. nextTTL is when the message at the front expires: Never if that message has no
+// expiry, or 0 if no message is at the front.
 func (e *ExpiryTracker) Checked(check ExpiryCheck, now, nextTTL int64) {
 	e.m.mu.Lock()
 	defer e.m.mu.Unlock()
@@ -214,7 +219,7 @@ func (e *ExpiryTracker) frontMoved(c *cursor) {
 		e.park(c, ruleTTL)
 		return
 	}
-	// The new front may expire sooner than the old one. Bring the check forward, but never postpone it.
+	// The new front may expire sooner than the old front. Bring the check forward, but never postpone it.
 	if at := c.expiry.lastTTLCheck + minCheckInterval; at < e.deadline(c, ruleTTL) {
 		e.schedule(c, ruleTTL, at)
 	}
@@ -242,7 +247,7 @@ func (e *ExpiryTracker) setOldestBound(c *cursor, bound int64) {
 	e.schedule(c, ruleMaxAge, e.exceedsMaxAgeAt(c, bound))
 }
 
-// exceedsMaxAgeAt returns when a message that was stored at the given time exceeds c's max-age, or Never.
+// exceedsMaxAgeAt returns when a message that was stored at the given time exceeds c's max-age, or Never without a max-age.
 func (e *ExpiryTracker) exceedsMaxAgeAt(c *cursor, stored int64) int64 {
 	if c.limits.MaxAge() <= 0 {
 		return Never
@@ -250,8 +255,9 @@ func (e *ExpiryTracker) exceedsMaxAgeAt(c *cursor, stored int64) int64 {
 	return e.m.timeline.Deadline(stored, max(c.limits.MaxAge().Milliseconds(), 1))
 }
 
-// observeOldest records the time of the first message after floor, which was read from storage, and returns when that
-// message exceeds max-age. It returns Never if c has no such deadline, or has moved or was deleted during the read.
+// observeOldest records the time of the first message after floor, which the caller has read from storage, and returns when that
+// message exceeds max-age. The result is Never if c has no max-age deadline, or if c's floor moved or c was deleted during the
+// read.
 func (e *ExpiryTracker) observeOldest(c *cursor, floor uint64, stored int64) int64 {
 	e.m.mu.Lock()
 	defer e.m.mu.Unlock()
@@ -261,12 +267,12 @@ func (e *ExpiryTracker) observeOldest(c *cursor, floor uint64, stored int64) int
 	}
 	c.expiry.oldestBound = max(c.expiry.oldestBound, stored)
 	deadline := e.exceedsMaxAgeAt(c, stored)
-	e.schedule(c, ruleMaxAge, max(deadline, scheduled)) // a cursor that has had its turn stays behind the others
+	e.schedule(c, ruleMaxAge, max(deadline, scheduled)) // a cursor that was just checked stays behind the others
 	return deadline
 }
 
-// Reschedule recomputes the max-age deadlines and discards the times reported through ExpiryTracker.Checked. A leader
-// calls it when its term begins and when the timeline changes. The timeline has no effect on the replicated state.
+// Reschedule recomputes the max-age deadlines and discards the times reported through ExpiryTracker.Checked. A leader calls
+// Reschedule at the start of its term and when the timeline changes. The timeline has no effect on the replicated state.
 func (m *Machine) Reschedule(timeline *clustertime.Timeline) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -276,7 +282,7 @@ func (m *Machine) Reschedule(timeline *clustertime.Timeline) {
 	}
 }
 
-// restart schedules c as if it had never been checked. Its backlog has no message older than bound.
+// restart schedules c as if c had never been checked. c's backlog must have no message older than bound.
 func (e *ExpiryTracker) restart(c *cursor, bound int64) {
 	// This allows a TTL check at once, even at elapsed time 0.
 	c.expiry.lastTTLCheck = -minCheckInterval
@@ -290,7 +296,7 @@ func (e *ExpiryTracker) remove(c *cursor) {
 	e.schedule(c, ruleTTL, Never)
 }
 
-// schedule sets one of c's deadlines, which may be Never.
+// schedule sets c's deadline for a rule, which may be Never, and unparks c.
 func (e *ExpiryTracker) schedule(c *cursor, rule expiryRule, at int64) {
 	c.feed.parked[rule].remove(c)
 	if at == Never {
@@ -300,11 +306,11 @@ func (e *ExpiryTracker) schedule(c *cursor, rule expiryRule, at int64) {
 	}
 }
 
-// park cancels one of c's deadlines until its topic receives a message that the rule applies to.
+// park cancels c's deadline for a rule until c's feed stores a message that the rule applies to.
 func (e *ExpiryTracker) park(c *cursor, rule expiryRule) {
 	switch {
 	case c.suspension.cause != 0:
-		// It receives no messages. Resuming schedules it again.
+		// A suspended cursor receives no messages. resumeCursor schedules the cursor again.
 		e.schedule(c, rule, Never)
 	case c.expiry.parkedIndex[rule] == 0:
 		e.schedule(c, rule, Never)
@@ -314,13 +320,14 @@ func (e *ExpiryTracker) park(c *cursor, rule expiryRule) {
 	}
 }
 
-// remove removes c if it is parked here.
+// remove removes c if c is parked in p.
 func (p *parkedCursors) remove(c *cursor) {
 	index := c.expiry.parkedIndex[p.rule]
 	if index == 0 {
 		return
 	}
-	// The order does not matter, so the last cursor fills the slot. That may be c itself, whose index is cleared last.
+	// The order does not matter, so the last cursor fills the slot. The last cursor may be c itself, so c's index is cleared
+	// last.
 	last := len(p.cursors) - 1
 	moved := p.cursors[last]
 	p.cursors[index-1] = moved
@@ -330,18 +337,18 @@ func (p *parkedCursors) remove(c *cursor) {
 	c.expiry.parkedIndex[p.rule] = 0
 }
 
-// messageStored records a topic's new last message. It takes constant time.
+// messageStored records a feed's new last message, in constant time.
 func (e *ExpiryTracker) messageStored(t *feed, expiry Expiry) {
 	e.wake(&t.parked[ruleMaxAge], e.m.time)
 	if expiry != (Expiry{}) {
 		t.lastExpiring = t.head.Seq
-		// The check cannot wait until this message expires. The message may be delivered first, and then a later message with a
-		// shorter TTL is at the front. Only a check makes the leader report such a change.
+		// The check cannot wait until this message expires. The message may be delivered first, which can bring a later message
+		// with a shorter TTL to the front. The leader reports such changes only after a check.
 		e.wake(&t.parked[ruleTTL], min(expiry.Deadline(e.m.time, e.m.timeline), e.m.time+minCheckInterval))
 	}
 }
 
-// wake records that a message for the parked cursors has arrived. It leaves the work per cursor to scheduleAwake.
+// wake records that a message for the parked cursors has arrived. The work per cursor is deferred to scheduleAwake.
 func (e *ExpiryTracker) wake(p *parkedCursors, time int64) {
 	switch {
 	case p.awake:
@@ -353,7 +360,7 @@ func (e *ExpiryTracker) wake(p *parkedCursors, time int64) {
 	}
 }
 
-// scheduleAwake gives the parked cursors whose message has arrived their deadlines.
+// scheduleAwake sets the deadlines of the parked cursors that a message has woken.
 func (e *ExpiryTracker) scheduleAwake() {
 	for _, p := range e.awake {
 		p.awake = false

@@ -9,9 +9,9 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// These flags in FailDelivery.Failures mark a message as a pending dead letter, because its subscriber rejected it or
-// it reached max-deliveries. It is never delivered again, even if the limit or the consumer changes. The leader drops
-// it once it is stored at the dead-letter address.
+// These flags in FailDelivery.Failures mark a message as a pending dead letter, because the subscriber rejected the message or
+// the message reached max-deliveries. A flagged message is never delivered again, even if the limit or the consumer changes. The
+// leader drops the message once the dead-letter address has stored it.
 const (
 	FlagRejected  uint32 = 1 << 31
 	FlagExhausted uint32 = 1 << 30
@@ -20,11 +20,12 @@ const (
 	lowestFlag      = FlagExhausted
 )
 
-// failedMessages holds a cursor's entries for the messages that have failed or have annotations.
+// failedMessages holds a cursor's entries for the unsettled messages that have failed deliveries, have annotations, or are
+// flagged as superseded.
 type failedMessages struct {
 	seqMap[*failedMessage]
-	// byFailures has the entries with failures, so that finding the worst ones does not visit the others. The flags are
-	// high bits, so the pending dead letters come last. It is nil while empty.
+	// byFailures indexes the entries that have failures, so that a search for the highest counts does not visit the other
+	// entries. The flags are high bits, so the pending dead letters come last. The tree is nil while empty.
 	byFailures *btree.BTreeG[failureKey]
 	annotated  int // the number of entries with annotations
 }
@@ -92,7 +93,7 @@ func (s *failedMessages) leastFailing(minimum uint32) (first failureKey, ok bool
 	return first, ok
 }
 
-// withFailures returns the sorted seqs of the entries whose failures, with their flags, are in an inclusive range.
+// withFailures returns the sorted seqs of the entries whose failures field, including the flags, is in [minimum, maximum].
 func (s *failedMessages) withFailures(minimum, maximum uint32) (seqs []uint64) {
 	s.ascendFailures(minimum, func(key failureKey) bool {
 		if key.failures > maximum {
@@ -124,7 +125,7 @@ func (f *failedMessage) deadLetterCause(limit uint32) model.Cause {
 	return 0
 }
 
-// DeadLetterCause returns why a message in a backlog must not be delivered again, or 0 if it may be.
+// DeadLetterCause returns why a message in a backlog must not be delivered again, or 0 if the message may be delivered.
 func (m *Machine) DeadLetterCause(sub, seq uint64) model.Cause {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -136,8 +137,9 @@ func (m *Machine) DeadLetterCause(sub, seq uint64) model.Cause {
 	return 0
 }
 
-// PendingDeadLetters returns the seqs of a subscription's messages that are flagged as dead letters, in order. If all
-// is set, it includes messages that exceed a max-deliveries that was lowered later, and which may still be in flight.
+// PendingDeadLetters returns the seqs of a subscription's messages that are flagged as dead letters, in order. If all is set, the
+// result includes the unflagged messages that have reached max-deliveries because the limit was lowered. Such messages may still
+// be in flight.
 func (m *Machine) PendingDeadLetters(sub uint64, all bool) (seqs []uint64) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -151,8 +153,8 @@ func (m *Machine) PendingDeadLetters(sub uint64, all bool) (seqs []uint64) {
 	return c.failed.withFailures(lowestFlag, math.MaxUint32)
 }
 
-// WithPendingDeadLetters returns the sorted IDs of the subscriptions that have messages with a DeadLetterCause. It
-// scans all cursors.
+// WithPendingDeadLetters returns the sorted IDs of the subscriptions that have messages with a DeadLetterCause. It scans all
+// cursors.
 func (m *Machine) WithPendingDeadLetters() (subs []uint64) {
 	return m.subsWhere(func(c *cursor) bool {
 		_, found := c.failed.leastFailing(c.deadLetterThreshold())
@@ -171,9 +173,8 @@ func (m *Machine) ExhaustedBy(sub uint64, limit uint32) (seqs []uint64) {
 	return c.failed.withFailures(limit, lowestFlag-1)
 }
 
-// FirstFailing returns the seq and failure count of the first message in a backlog that has at least minimum failures
-// (at least one) and is not flagged as a dead letter. It returns 0, 0 if there is none. It visits one message for each
-// distinct count.
+// FirstFailing returns the seq and failure count of the first message in a backlog that has at least max(minimum, 1) failures and
+// is not flagged as a dead letter. It returns 0, 0 if there is none. The search visits one message for each distinct count.
 func (m *Machine) FirstFailing(sub uint64, minimum uint32) (seq uint64, count uint32) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -202,14 +203,14 @@ func (f *failedMessage) exhausted(limit uint32) bool {
 
 // DeliveryState is what a cursor has recorded about the deliveries of one message.
 type DeliveryState struct {
-	Settled    bool   // see Machine.IsSettled; if it is set, the other fields are zero
+	Settled    bool   // see Machine.IsSettled; if set, the other fields are zero
 	Attempts   uint32 // see Machine.Attempts
 	Failures   uint32 // see Machine.Failures
 	RetryAt    int64  // see FailDelivery.RetryAt
-	DeadLetter bool   // it has FlagRejected or FlagExhausted
+	DeadLetter bool   // the message has FlagRejected or FlagExhausted
 }
 
-// DeliveryState returns the state of a message in a subscription, as of one command.
+// DeliveryState returns the state of a message in a subscription. All fields are read atomically, between two commands.
 func (m *Machine) DeliveryState(sub, seq uint64) DeliveryState {
 	m.mu.RLock()
 	defer m.mu.RUnlock()

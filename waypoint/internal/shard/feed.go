@@ -7,28 +7,35 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// feed is the in-memory state of the stored messages of one View.
+// feed is the in-memory state of a feed: the ordered log of the messages that the shard stores for one View (an address or a
+// pattern, and an optional selector). Subscriptions with the same view share the feed, each with its own cursor, and the feed
+// exists as long as it has a cursor. Messages are appended at head and deleted up to trimmed. The message records themselves are
+// only on disk.
+//
+// For example, two plain subscriptions to orders.eu share one feed, and a subscription to orders.* has a second feed. A message
+// to orders.eu gets a record in both feeds, with the same seq and one shared payload.
 type feed struct {
 	id         uint64
 	view       View
-	pattern    bool // the view may cover several addresses, so each new record has its own
+	pattern    bool // the view may cover several addresses, so each new record stores its address
 	head       Position
 	trimmed    Position
 	holes      spans     // deleted ranges after trimmed
-	tails      partsList // of the stored messages that have one
+	tails      partsList // the tails of the stored large messages
 	cursors    []*cursor // sorted by subscription ID
-	dropping   []*cursor // those that have a drop log, in no particular order
+	dropping   []*cursor // the cursors that have a drop log, in no particular order
 	firstStart uint64    // the lowest start seq of the cursors
 	heaps      [byAge]cursorHeap
 
 	// See copies.go.
-	copies        spans  // the redelivered copies, whether or not they are deleted
-	brokenThrough uint64 // the last seq of a hole, apart from deleted copies; 0 if there is none
+	copies        spans  // the ranges of redelivered copies, deleted or not
+	brokenThrough uint64 // the highest seq in a hole, ignoring deleted copies; 0 if there is none
 
-	prependedAt Position // the head at the last Prepend, after which Restore cannot derive it from the last message
+	// prependedAt is the head at the last Prepend. After a Prepend, Restore cannot derive the head from the last message.
+	prependedAt Position
 
-	fork       *fork    // nil unless one of its cursors is being rebound
-	earlierEnd Position // no message of an earlier view, and no copy of one, is after it
+	fork       *fork    // nil unless a cursor of the feed is being rebound
+	earlierEnd Position // No message from before the last Rebind, and no copy of such a message, lies after this position.
 
 	keys *keySet // for deduplication; never nil
 
@@ -37,7 +44,7 @@ type feed struct {
 	lastExpiring uint64 // no message after this seq expires
 
 	change feedChange
-	dirty  bool // in applyContext.topics
+	dirty  bool // listed in applyContext.feeds
 }
 
 func newFeed(id uint64, view View, begin Position) *feed {
@@ -52,7 +59,7 @@ func newFeed(id uint64, view View, begin Position) *feed {
 	return t
 }
 
-// setView sets the view of a topic that is not in the Machine's indexes.
+// setView sets the view of a feed. The feed must not be in the Machine's indexes.
 func (t *feed) setView(view View) {
 	t.view = view
 	t.pattern = view.Sub != 0 || model.IsPattern(view.Address)
@@ -95,10 +102,10 @@ func (t *feed) find(sub uint64) (int, bool) {
 	return slices.BinarySearchFunc(t.cursors, sub, func(c *cursor, sub uint64) int { return cmp.Compare(c.sub, sub) })
 }
 
-// updateHeaps repositions c in the topic's heaps after its progress or limits have changed.
+// updateHeaps repositions c in the feed's heaps after c's progress or limits have changed.
 func (t *feed) updateHeaps(c *cursor) {
 	if c.needsNothing() {
-		// Its floor does not advance while it is suspended, and must not hold back trimming.
+		// The floor of a suspended cursor does not advance, and must not hold back trimming.
 		t.heaps[byFloor].remove(c)
 	} else {
 		t.heaps[byFloor].set(c, c.floor.Seq)
@@ -112,7 +119,8 @@ func (t *feed) updateHeaps(c *cursor) {
 	}
 }
 
-// setThreshold keys c by the topic total above which it exceeds a limit: its settled total plus the limit.
+// setThreshold keys c by the feed total above which c exceeds a limit. For example, a cursor that has settled 700 messages
+// exceeds max-messages 1,000 when the feed's total passes 1,700.
 func (t *feed) setThreshold(c *cursor, o heapOrder, limit, settled uint64) {
 	if limit == 0 || c.suspension.cause != 0 {
 		// No publish can push the cursor over this limit.
@@ -127,7 +135,7 @@ func (t *feed) setThreshold(c *cursor, o heapOrder, limit, settled uint64) {
 	t.heaps[o].set(c, at)
 }
 
-// floor returns the lowest floor of the cursors that need messages. Apply may use only its Seq, because replicas may
+// floor returns the lowest floor of the cursors that need messages. Apply may use only the result's Seq, because replicas may
 // break ties in the heap differently.
 func (t *feed) floor() Position {
 	if c := t.heaps[byFloor].top(); c != nil {

@@ -54,7 +54,7 @@ func (f *fieldReader) checkCause(v uint64) model.Cause {
 	return cause
 }
 
-// parseCause converts an encoded cause. An unknown one can only come from a newer version.
+// parseCause converts an encoded cause. An unknown cause can only come from a newer version.
 func parseCause(v uint64) (model.Cause, error) {
 	if v >= model.NumCauses {
 		return 0, fmt.Errorf("%w: unknown cause %d", pb.ErrNewer, v)
@@ -72,7 +72,8 @@ func appendDelay(b []byte, d Delay) []byte {
 
 func appendCopy(b []byte, c Copy) []byte { return codec.AppendUints(b, c.Sub, c.Seq, c.Age) }
 
-// Flags in the second flag byte of a publish or a message record. That byte and its fields are the extension.
+// Flags in the second flag byte of a publish or a message record. That byte and the fields that it announces are called the
+// extension.
 const (
 	extensionPriority = 1 << iota
 	extensionValueKey

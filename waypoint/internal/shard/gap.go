@@ -7,38 +7,43 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// gap numbers a cursor's drops (see model.Gap), and lists those that its subscriber has not acknowledged.
+// gap numbers a cursor's drops (see model.Gap), and lists the drops that the subscriber has not acknowledged. A drop's number is
+// called its version.
+//
+// For example, one Raft entry drops 5 messages and a later entry drops 3. The gap then has two pieces, with the versions 1..5 and
+// 6..8. Acknowledging version 6 removes the first piece, and leaves 7..8 in the second.
 type gap struct {
-	version uint64                  // the last that was assigned
-	totals  [model.NumCauses]uint64 // all drops by cause; unlike the cursor's counters, a seek does not reset them
-	// pieces is ordered by version. Each Raft entry adds its own. Beyond model.MaxGapRanges, two neighbors are merged.
+	version uint64                  // the last version that was assigned
+	totals  [model.NumCauses]uint64 // all drops by cause; unlike the cursor's counters, not reset by a seek
+	// pieces is ordered by version. Each Raft entry adds its own pieces. Beyond model.MaxGapRanges, two neighbors are merged.
 	pieces []gapPiece
 }
 
-// gapPiece describes the drops with the last Messages versions through Version. A merged or partly acknowledged piece
+// gapPiece describes the drops with the versions from Version-Messages+1 through Version. A merged or partly acknowledged piece
 // need not contain every message between From and Through.
 type gapPiece struct {
-	Entry    uint64 // index of the entry that began it
+	Entry    uint64 // index of the Raft entry that began the piece
 	Version  uint64
 	Feed     uint64
 	From     uint64
 	Through  uint64
-	After    uint64 // the topic's message total at Through
+	After    uint64 // the feed's message total at Through
 	Messages uint64
 	Bytes    uint64 // includes the acknowledged part
 
-	// Nearly every piece has a single cause, and counts for all causes would triple its size.
+	// Nearly every piece has a single cause, and inline counts for all causes would triple the size of a piece.
 	dominant model.Cause              // the cause of the most messages
-	mixed    *[model.NumCauses]uint64 // messages by cause; nil if all have the dominant one
+	mixed    *[model.NumCauses]uint64 // messages by cause; nil if all have the dominant cause
 }
 
-// upstreamFeed is the Feed of a piece that includes the drops of another cluster or subscription, which no seek brings back.
+// upstreamFeed is the Feed of a piece that includes the drops of another cluster or subscription. A seek cannot bring these
+// messages back.
 const upstreamFeed = 0
 
 // previousVersion returns the version before the piece's first.
 func (p *gapPiece) previousVersion() uint64 { return p.Version - p.Messages }
 
-// causes returns the piece's messages by cause. They add up to Messages.
+// causes returns the piece's message counts by cause. The counts add up to Messages.
 func (p *gapPiece) causes() (causes [model.NumCauses]uint64) {
 	if p.mixed != nil {
 		return *p.mixed
@@ -56,9 +61,10 @@ func (p *gapPiece) setCauses(causes [model.NumCauses]uint64) {
 	}
 }
 
-// appendPiece adds a piece. It allocates no more than a gap can use, because each subscription at its limit has a full gap.
+// appendPiece adds a piece. Because every subscription at its limit has a full gap, the slice never grows beyond the capacity
+// that a gap can use.
 func (g *gap) appendPiece(p gapPiece) {
-	const capacity = model.MaxGapRanges + 1 // add appends before it merges
+	const capacity = model.MaxGapRanges + 1 // add appends a piece before merging
 	mustGrow := len(g.pieces) == cap(g.pieces)
 	doublingFillsGap := 2*len(g.pieces) >= model.MaxGapRanges
 	if mustGrow && doublingFillsGap {
@@ -89,8 +95,8 @@ func (g *gap) add(entry, feed uint64, r Range, cause model.Cause) {
 	}
 }
 
-// continuesLastPiece reports whether r can extend the last piece: the same entry has dropped both, and neither a
-// version nor a message lies between them.
+// continuesLastPiece reports whether r can extend the last piece: the same Raft entry has dropped both, and neither a version nor
+// a message lies in between.
 func (g *gap) continuesLastPiece(entry, feed uint64, r Range) bool {
 	if len(g.pieces) == 0 {
 		return false
@@ -99,13 +105,14 @@ func (g *gap) continuesLastPiece(entry, feed uint64, r Range) bool {
 	return last.Entry == entry && last.Version == g.version && last.Feed == feed && last.After == r.Before.Messages
 }
 
-// mergeSmallest merges the two neighbors that have the fewest messages, preferring older ones on a tie.
+// mergeSmallest merges the two neighboring pieces that have the fewest messages, preferring the older pair on a tie.
 func (g *gap) mergeSmallest() {
 	best := 0
 	fewest := uint64(math.MaxUint64)
 	for i := range len(g.pieces) - 1 {
 		a, b := &g.pieces[i], &g.pieces[i+1]
-		// Merging across versions that a seek has removed would renumber the drops of a, so they could be reported twice.
+		// Merging across versions that a seek has removed would renumber the drops of piece a, which could then be reported
+		// twice.
 		consecutive := a.Version == b.previousVersion()
 		if consecutive && a.Messages+b.Messages < fewest {
 			best = i
@@ -149,8 +156,8 @@ func (g *gap) ack(version uint64) bool {
 	return true
 }
 
-// rewind removes the pieces that lie wholly after seq, because a seek has returned their messages to the backlog. A
-// piece that begins earlier stays whole, since it does not record how its messages are spread.
+// rewind removes the pieces that lie wholly after seq, because a seek has returned their messages to the backlog. A piece that
+// begins earlier stays whole, because a piece does not record how its messages are distributed over its range.
 func (g *gap) rewind(seq uint64) {
 	g.pieces = slices.DeleteFunc(g.pieces, func(p gapPiece) bool { return p.From > seq && p.Feed != upstreamFeed })
 }

@@ -1,11 +1,11 @@
 package shard
 
-// heapOrder identifies one of the heaps that a cursor can be in, by its key.
+// heapOrder identifies a heap that a cursor can be in. The comments give each heap's key.
 type heapOrder int
 
 const (
-	byMessages heapOrder = iota // the topic's message total above which the cursor exceeds max-messages
-	byBytes                     // the topic's byte total above which the cursor exceeds max-bytes
+	byMessages heapOrder = iota // the feed's message total above which the cursor exceeds max-messages
+	byBytes                     // the feed's byte total above which the cursor exceeds max-bytes
 	byMaxBytes                  // the size above which the cursor drops a message on arrival; see cursor.largestMessage
 	byFloor                     // the seq of the floor
 	byAge                       // the earliest time at which the oldest message may exceed max-age
@@ -13,13 +13,13 @@ const (
 	numHeapOrders
 )
 
-// cursorHeap is a min-heap of cursors. Each cursor stores its own index, so updating or removing one takes O(log n).
+// cursorHeap is a min-heap of cursors. Each cursor stores its own index, so updating or removing a cursor takes O(log n).
 type cursorHeap struct {
 	order heapOrder
 	list  []*cursor
 }
 
-// set inserts c with the given key, or updates its key.
+// set inserts c with the given key, or updates c's key.
 func (h *cursorHeap) set(c *cursor, key uint64) {
 	i := c.heapIndex[h.order] - 1
 	if i < 0 {
@@ -38,7 +38,7 @@ func (h *cursorHeap) set(c *cursor, key uint64) {
 	}
 }
 
-// remove removes c if it is in the heap.
+// remove removes c from the heap, if present.
 func (h *cursorHeap) remove(c *cursor) {
 	i := c.heapIndex[h.order] - 1
 	if i < 0 {
@@ -52,7 +52,7 @@ func (h *cursorHeap) remove(c *cursor) {
 	if i == last {
 		return
 	}
-	// The last cursor fills the slot. It may come from another subtree, so it may have to move in either direction.
+	// The last cursor fills the slot. That cursor may come from another subtree, and may have to move in either direction.
 	h.put(i, moved)
 	h.down(i)
 	h.up(moved.heapIndex[h.order] - 1)
@@ -66,8 +66,8 @@ func (h *cursorHeap) top() *cursor {
 	return h.list[0]
 }
 
-// below calls fn for each cursor whose key is less than limit, in no particular order. Its cost is proportional to the
-// number of matches.
+// below calls fn for each cursor whose key is less than limit, in no particular order. The cost is proportional to the number of
+// matches.
 func (h *cursorHeap) below(limit uint64, fn func(*cursor)) { h.belowFrom(0, limit, fn) }
 
 func (h *cursorHeap) belowFrom(i int, limit uint64, fn func(*cursor)) {

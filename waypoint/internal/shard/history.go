@@ -10,33 +10,35 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// Messages are retained for replay by a cursor of model.RetentionOwner. It has no consumer and no gap, so its limits
-// decide how long a message stays, and its backlog is the history of every view whose address its pattern covers.
+// A history retains messages for replay. It is implemented as a cursor whose owner is model.RetentionOwner. The cursor has no
+// consumer and no gap, so its limits alone decide how long a message stays. The cursor's backlog is the history of every view
+// whose address the cursor's pattern covers.
 //
-// A cursor can only move within its own topic. The leader therefore trims no topic beyond the start of its history, and
-// a topic that is younger than its history gets the missing records by Prepend, newest first. They point to the
-// payloads that the history keeps alive. A new topic's totals start at the size of the histories, which leaves room
-// below them.
+// A cursor can only move within its own feed, so a subscription's feed must have a record for each retained message. The leader
+// therefore trims no feed beyond the start of the feed's history, and a feed that is younger than its history gets the missing
+// records by Prepend, newest first. The prepended records point to the payloads that the history keeps alive. A new feed's totals
+// start at the size of all histories, which leaves room for prepended messages. For example, if the histories hold 1,000
+// messages, a new feed's message total starts at 1,000, and prepending 300 messages lowers the total at the feed's start to 700.
 //
-// A new history inherits from the related ones, whose patterns are wider or narrower than its own, by one seek to the
-// earliest position. So changing a rule's pattern keeps the messages that the new pattern covers.
+// A new history inherits from the related histories, whose patterns are wider or narrower, by one seek to the earliest position.
+// So changing a rule's pattern keeps the messages that the new pattern covers.
 
 // History describes the retained messages of a view.
 type History struct {
-	// Sources has the longest history that covers the view. While the view's own history inherits, the older ones of
-	// narrower patterns follow.
+	// Sources starts with the longest history that covers the view. While the view's own history is inheriting, the older
+	// histories of narrower patterns follow.
 	Sources []HistorySource
-	Floor   uint64 // the lowest of the sources
+	Floor   uint64 // the lowest Floor in Sources
 
-	// Growing means that a new history that covers the view is about to inherit older messages. Blocked means that the
-	// view's own history cannot inherit all of them yet, because its topic has a hole among them.
+	// Growing means that a new history that covers the view is about to inherit older messages. Blocked means that the view's own
+	// history cannot inherit all older messages yet, because the view's feed has a hole in their range.
 	Growing, Blocked bool
 }
 
-// HistorySource is the topic of a history, which has all retained messages of Address after Floor, and possibly others.
+// HistorySource is the feed of a history. The feed has all retained messages of Address after Floor, and possibly others.
 type HistorySource struct {
 	Feed    uint64
-	Address string // or a pattern
+	Address string // an address or a pattern
 	Floor   uint64
 }
 
@@ -45,7 +47,7 @@ func (c *Cursor) IsHistory() bool { return c.Owner == model.RetentionOwner }
 
 func (c *cursor) isHistory() bool { return c.owner == model.RetentionOwner }
 
-// History returns the retained messages of a view, or false if no history covers it.
+// History returns the retained messages of a view, or false if no history covers the view.
 func (m *Machine) History(view View) (h History, ok bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -72,18 +74,20 @@ func (m *Machine) longestHistory(view View) (longest *cursor) {
 	return longest
 }
 
-// addInheritance adds to the history of a view what a new history that covers it has yet to inherit from narrower ones.
+// addInheritance adds to h what newer, a new history that covers the view, has yet to inherit from narrower histories.
 func (m *Machine) addInheritance(h *History, newer *cursor, view View) {
 	// Unless newer is the view's own history, only h.Growing can change.
 	isOwn := newer.feed.view == view
 	var older []HistorySource
 	for _, c := range m.historyCursors {
 		if c.floor.Seq >= h.Sources[0].Floor || !newer.covers(c.feed.view) {
-			continue // c has no older messages, or newer does not cover its pattern
+			continue // c has no older messages, or newer does not cover c's pattern
 		}
 		if newer.feed.brokenThrough > c.floor.Seq {
-			// A hole cannot be filled. But the topic is not held for this source, so the hole ends with the backlog before it.
-			// That can take days, and the history inherits from all sources at once, so readers must not wait for it.
+			// The feed of newer has a hole in the range to inherit, and Prepend cannot fill a hole. The hole disappears once the
+			// backlog before the hole is gone, because the leader does not hold back trimming of the feed for c. That can take
+			// days, and until then newer inherits nothing, because a history inherits from all sources at once. So leave
+			// h.Growing unset, because readers must not wait that long.
 			h.Blocked = h.Blocked || isOwn
 			return
 		}
@@ -105,10 +109,12 @@ func (c *cursor) asSource() HistorySource {
 	return HistorySource{Feed: c.feed.id, Address: c.feed.view.Address, Floor: c.floor.Seq}
 }
 
-// mayInherit reports whether a history can still take older messages. Once it has dropped one, it would drop those too.
+// mayInherit reports whether a history can still take older messages. A history that has dropped a message would drop the older
+// messages too.
 func (c *cursor) mayInherit() bool { return c.seeks.count == 0 && c.truncation.Cause == 0 }
 
-// precedes reports whether c's history is longer than another. Of two with the same messages, the one that began earlier is.
+// precedes reports whether c's history reaches further back than other's. If the floors are equal, the history that is complete
+// since the earlier time wins.
 func (c *cursor) precedes(other *cursor) bool {
 	if c.floor.Seq != other.floor.Seq {
 		return c.floor.Seq < other.floor.Seq
@@ -116,10 +122,10 @@ func (c *cursor) precedes(other *cursor) bool {
 	if a, b := c.truncation.complete(), other.truncation.complete(); a != b {
 		return a < b
 	}
-	return c.sub < other.sub // so that all replicas choose the same one
+	return c.sub < other.sub // so that all replicas choose the same history
 }
 
-// Retains reports whether a subscription holds a history. Unlike Cursor, it is cheap enough to call per batch.
+// Retains reports whether a subscription holds a history. Unlike Cursor, Retains is cheap enough to call per batch.
 func (m *Machine) Retains(sub uint64) bool {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -127,13 +133,13 @@ func (m *Machine) Retains(sub uint64) bool {
 	return c != nil && c.isHistory()
 }
 
-// retained returns an upper bound on the messages that may ever be prepended to a new topic. Any history counts, because
-// a later rule may inherit from it.
+// retained returns an upper bound on the messages that may ever be prepended to a new feed. Every history counts, because a later
+// rule may inherit from any history.
 func (m *Machine) retained() (sum Totals) {
 	for _, c := range m.historyCursors {
 		stored := c.feed.stored()
 		if !c.feed.pattern {
-			// Its records lack the address, which the topic of a pattern adds.
+			// These records omit the address, but records prepended to the feed of a pattern include it.
 			stored.Bytes += stored.Messages * Totals{}.WithAddress(c.feed.view.Address).Bytes
 		}
 		sum = sum.Add(stored)
@@ -141,8 +147,7 @@ func (m *Machine) retained() (sum Totals) {
 	return sum
 }
 
-// MessagesBefore reads up to n messages of a topic, without their payloads, newest first. Their seqs are above after
-// and at most through.
+// MessagesBefore reads up to n messages of a feed with after < seq <= through, newest first and without payloads.
 func (m *Machine) MessagesBefore(feed, after, through uint64, n int) (list []Message, err error) {
 	it, err := m.config.State.Iter(appendKeyAfter(nil, keyMessage, feed, after), appendKeyAfter(nil, keyMessage, feed, through))
 	if err != nil {
@@ -156,7 +161,7 @@ func (m *Machine) MessagesBefore(feed, after, through uint64, n int) (list []Mes
 	return list, errors.Join(err, it.Close())
 }
 
-// Prepended returns the description of a source topic's message for a Prepend.
+// Prepended converts a message of a source feed to the form that a Prepend carries.
 func (m *Message) Prepended() *pb.ShardPrepend_Message {
 	p := &pb.ShardPrepend_Message{Seq: m.Seq, Time: m.Time, Ttl: m.Expiry.TTL, Until: m.Expiry.Until, Address: []byte(m.Address),
 		Pointer: m.pointer.Append(nil), Delay: m.Delay.Millis, DelayUntil: m.Delay.Until, Group: m.Group, Priority: int32(m.Priority)}
@@ -166,8 +171,8 @@ func (m *Message) Prepended() *pb.ShardPrepend_Message {
 	return p
 }
 
-// prepend extends a topic backward. It is stale if the topic does not start at x.Through, or if a source no longer
-// has every message that was read: their payloads may be gone.
+// prepend extends a feed backward. The operation is stale if the feed does not start at x.Through. It is also stale if a source
+// no longer has every message that the leader read, because the payloads may be gone.
 func (ac *applyContext) prepend(item int, x *Prepend) {
 	t := ac.m.feedsByID[x.Feed]
 	if t == nil || t.trimmed.Seq != x.Through || x.After >= x.Through {
@@ -184,9 +189,9 @@ func (ac *applyContext) prepend(item int, x *Prepend) {
 		return
 	}
 	if t.fork != nil && t.fork.begin.Seq < t.trimmed.Seq {
-		ac.discardFork(t) // it would lack some of the new records
+		ac.discardFork(t) // the fork would lack some of the new records
 	}
-	// The records are newest first. Write them oldest first, which keeps the tails sorted.
+	// The records are newest first. Writing oldest first keeps the tails sorted.
 	var tails partsList
 	for _, r := range slices.Backward(records) {
 		ac.key = appendKey(ac.key[:0], keyMessage, t.id, r.seq)
@@ -203,7 +208,7 @@ func (ac *applyContext) prepend(item int, x *Prepend) {
 	}
 	t.tails = slices.Insert(t.tails, 0, tails...)
 	t.trimmed = begin
-	// The topic's last record may now be a prepended one, from which Restore could not derive the head.
+	// The feed's last record may now be a prepended record, from which Restore could not derive the head.
 	t.prependedAt = t.head
 	ac.touchFeed(t)
 }
@@ -215,7 +220,7 @@ type copiedRecord struct {
 	payload storage.Pointer
 }
 
-// prependedRecords validates x, and returns its records, newest first, and the position before them.
+// prependedRecords validates x. It returns the records to add, newest first, and the position before the oldest record.
 func (ac *applyContext) prependedRecords(t *feed, x *Prepend) (records []copiedRecord, begin Position, err error) {
 	begin = t.trimmed
 	for _, msg := range x.Messages {
@@ -244,7 +249,7 @@ func (ac *applyContext) prependedRecords(t *feed, x *Prepend) (records []copiedR
 		records = append(records, r)
 		begin = Position{Seq: msg.Seq - 1, Totals: begin.Totals.Sub(size)}
 	}
-	// The topic is now complete back to x.After, even if its oldest message has a higher seq.
+	// The feed is now complete back to x.After, even if the oldest message has a higher seq.
 	begin.Seq = x.After
 	return records, begin, nil
 }

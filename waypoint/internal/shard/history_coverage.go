@@ -7,24 +7,23 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// A history that has inherited does not reach equally far back for all of its addresses. After news.eu is widened to
-// news.#:
+// A history that has inherited messages does not reach equally far back for all addresses. After news.eu is widened to news.#:
 //
 //	news.eu   |-----------------------
 //	news.#                  |---------
 //	                     widened     now
 //
-// Its oldest message therefore says nothing about what a replay would miss. So the history keeps one Coverage for each
-// pattern that it has inherited from, and one for its own.
+// The history's oldest message therefore says nothing about what a replay would miss. So the history keeps one Coverage for each
+// inherited pattern, and one for its own pattern.
 
-// Coverage says that a history has every message of Address after the seq Floor, and why it lacks earlier ones.
+// Coverage says that a history has every message of Address after the seq Floor, and why earlier messages are missing.
 type Coverage struct {
-	Address string // or a pattern
+	Address string // an address or a pattern
 	Floor   uint64
 	Truncation
 }
 
-// Truncation is the beginning of a history, or its latest drop.
+// Truncation describes a history's latest drop, or the history's creation if nothing was dropped.
 type Truncation struct {
 	Time  int64       // elapsed time
 	Age   int64       // the dropped message was at least this many milliseconds old
@@ -37,7 +36,7 @@ func (t Truncation) complete() int64 { return t.Time - t.Age }
 // recordTruncation records that a history has dropped its oldest messages.
 func (c *cursor) recordTruncation(cause model.Cause, time int64) {
 	if cause == model.CauseExpired {
-		return // no replay would have delivered them, so the history is still complete
+		return // no replay would deliver expired messages, so the history is still complete
 	}
 	c.truncation = Truncation{Time: time, Cause: cause}
 	if cause == model.CauseMaxAge {
@@ -46,8 +45,8 @@ func (c *cursor) recordTruncation(cause model.Cause, time int64) {
 	c.dirty |= dirtyCursor
 }
 
-// Coverage describes the first source of a view's History. whole says since when it has every message of the view.
-// parts are all that concern any of the view's addresses, including whole. Both are empty if no history covers the
+// Coverage describes the first source of a view's History. whole says since when that history has every message of the view.
+// parts lists every Coverage that overlaps the view's addresses, including whole. Both results are empty if no history covers the
 // view.
 func (m *Machine) Coverage(view View) (whole Coverage, parts []Coverage) {
 	m.mu.RLock()
@@ -66,7 +65,7 @@ func (m *Machine) Coverage(view View) (whole Coverage, parts []Coverage) {
 	return whole, parts
 }
 
-// coverage returns what a history has now, after its own drops.
+// coverage returns a history's current coverage, taking the history's own drops into account.
 func (c *cursor) coverage() []Coverage {
 	if c.inherited == nil {
 		return []Coverage{{Address: c.feed.view.Address, Floor: c.floor.Seq, Truncation: c.truncation}}
@@ -74,10 +73,10 @@ func (c *cursor) coverage() []Coverage {
 	parts := slices.Clone(c.inherited)
 	for i, part := range parts {
 		if part.Floor >= c.floor.Seq {
-			continue // the drops have not reached it
+			continue // the drops have not reached this part
 		}
 		parts[i].Floor = c.floor.Seq
-		// A part that is complete only since a later time keeps its own reason.
+		// A part that became complete later than c.truncation keeps its own Truncation.
 		if c.truncation.Cause != 0 && c.truncation.complete() >= part.complete() {
 			parts[i].Truncation = c.truncation
 		}
@@ -85,12 +84,12 @@ func (c *cursor) coverage() []Coverage {
 	return parts
 }
 
-// inheritCoverage gives a new history the coverage of those that its seek takes messages from. It must precede the
+// inheritCoverage gives a new history the coverage of the histories from which its seek takes messages. The call must precede the
 // seek.
 func (m *Machine) inheritCoverage(newer *cursor) {
 	all := m.longestHistory(newer.feed.view).coverage()
 	for _, c := range m.historyCursors {
-		if newer.covers(c.feed.view) { // including itself
+		if newer.covers(c.feed.view) { // including newer itself
 			all = append(all, c.coverage()...)
 		}
 	}

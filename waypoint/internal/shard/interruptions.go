@@ -2,12 +2,15 @@ package shard
 
 import "slices"
 
-// interruptions lists how often a cursor lost a router that may have held messages, in ascending order of position.
-// It holds ranges and not a count per message because a new leader knows only the cursor's mark, not which messages
-// below the mark were delivered.
+// interruptions lists how often a cursor lost a router that may have held messages, in ascending order of position. The list
+// holds ranges instead of a count per message, because a new leader knows only the cursor's high-water mark, and not which
+// messages below the mark were delivered.
+//
+// For example, if routers are lost at the marks 100 and 150, message 80 counts two interruptions, message 120 one, and message
+// 160 none.
 type interruptions []interruption
 
-// interruption counts the routers that were lost while they may have held messages at or below through.
+// interruption counts the lost routers that may have held messages at or below the seq through.
 type interruption struct {
 	through uint64
 	times   uint32
@@ -29,8 +32,7 @@ func (l interruptions) add(through, floor uint64) interruptions {
 	l[i].times++
 	l = slices.DeleteFunc(l, func(x interruption) bool { return x.through <= floor })
 	if len(l) > maxInterruptions {
-		// Merge the two lowest entries. That overcounts the messages between them, whereas dropping one would
-		// undercount.
+		// Merge the two lowest entries. That overcounts the messages between the two, whereas dropping an entry would undercount.
 		l[1].times += l[0].times
 		l = slices.Delete(l, 0, 1)
 	}
@@ -57,13 +59,15 @@ func (ac *applyContext) interrupt(x *Interrupt) {
 func (c *cursor) interrupt(through uint64) {
 	c.interruptions = c.interruptions.add(through, c.floor.Seq)
 	for i := range c.priorities {
-		// The router cannot have held the messages that its urgent ones have overtaken.
+		// Under priority delivery, urgent messages overtake others, so the router may never have received some messages below
+		// through. A message can only have been delivered up to the cursor's mark or the mark of its priority, so cap through at
+		// the higher of the two.
 		r := &c.priorities[i]
 		r.interruptions = r.interruptions.add(min(through, max(r.mark, c.highWaterMark)), c.floor.Seq)
 	}
 }
 
-// Interruptions returns how often a router was lost while it may have held a message.
+// Interruptions returns how many lost routers may have held a message.
 func (m *Machine) Interruptions(sub, seq uint64, p Priority) uint32 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()

@@ -2,35 +2,35 @@ package shard
 
 import "encoding/binary"
 
-// keyKind is the first byte of a key. Up to two big-endian 64-bit numbers follow, so the keys of a kind sort
-// numerically. Package storage adds the Raft group's prefix.
+// keyKind is the first byte of a key. Up to two big-endian 64-bit numbers follow, so the keys of a kind sort numerically. Package
+// storage adds the Raft group's prefix.
 //
 //	h                 header        the shard's counters
-//	t topic           topic
-//	x topic page      holes         messages deleted from the middle of a topic
-//	y topic page      copies        ranges of redelivered copies
-//	m topic seq       message       points to its payload
-//	w topic seq       tail          the parts that follow a large message's payload
+//	t feed            feed
+//	x feed page       holes         messages deleted from the middle of a feed
+//	y feed page       copies        ranges of redelivered copies
+//	m feed seq        message       points to the message's payload
+//	w feed seq        tail          the parts that follow a large message's payload
 //	c sub             cursor        a subscription's name, limits and holders
-//	p sub             progress      its floor and totals
-//	r sub page        ranges        messages settled above its floor
-//	g sub             gap           dropped messages that its subscriber has not acknowledged
-//	k sub seq         drop run      consecutive dropped messages in its drop log
-//	K sub             drop sums     the folded part of its drop log
+//	p sub             progress      the cursor's floor and totals
+//	r sub page        ranges        messages settled above the floor
+//	g sub             gap           drops that the subscriber has not acknowledged
+//	k sub seq         drop extent   consecutive dropped messages in the drop log
+//	K sub             drop sums     the folded part of the drop log
 //	d sub seq         deliveries    the delivery and failure counts of a message
 //	n sub seq         annotations   added to a message by the subscriber
 //	s sub             status        absent if zero
-//	e sub             loss          first loss to a limit, and suspension
+//	e sub             loss          the first limit drop, and the suspension
 //	l stream          stream        a publish stream
 //	f stream number   refusal
 //	u stream upload   upload        the parts received so far
 //	b parts offset    part          points to bytes of an upload, a tail or a prepared part
 //	o page            dedup page
 //	i page seq        dedup entry   a message ID
-//	P parts           prepared      a transaction's part that waits for its decision
+//	P parts           prepared      a transaction part that waits for the decision
 //	D stream number   decision      a committed transaction with parts in other shards
 //	S source          source        a subscription of another cluster that forwards to this shard
-//	C source seq      checksums     of the latest messages from it
+//	C source seq      checksums     of the latest messages from the source
 //
 // The letters are part of the storage format and must never be reused.
 type keyKind byte
@@ -78,7 +78,7 @@ func (k keyKind) numbers() int {
 	return -1
 }
 
-// appendKey appends a key. With fewer numbers than the kind has, it appends a key prefix.
+// appendKey appends a key. With fewer numbers than the kind has, the result is a key prefix.
 func appendKey(b []byte, kind keyKind, numbers ...uint64) []byte {
 	b = append(b, byte(kind))
 	for _, n := range numbers {

@@ -6,11 +6,11 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// LimitDropTime says when a subscription last dropped a message at a limit, which may be max-deliveries.
+// LimitDropTime says when a subscription last dropped a message at a limit. Here, max-deliveries counts as a limit.
 type LimitDropTime struct {
 	Sub       uint64
-	At        int64 // elapsed milliseconds; 0 if it has only missed messages during a suspension
-	Suspended bool  // it drops every new message, under the overflow drop-newest or suspend
+	At        int64 // elapsed milliseconds; 0 if the only drops are from the suspension and not logged yet
+	Suspended bool  // every new message is dropped, under the overflow mode drop-newest or suspend
 }
 
 // noteDrop keeps c.limitDropAt and c.lastLimitDrop up to date.
@@ -23,13 +23,14 @@ func (c *cursor) noteDrop(cause model.Cause, time int64) {
 	}
 }
 
-// timedCause is the cause of a drop, and its elapsed time in milliseconds.
+// timedCause is the cause and the elapsed time of a drop, in milliseconds.
 type timedCause struct {
 	cause model.Cause
 	at    int64
 }
 
-// LastLimitDrop returns the cause and the elapsed time of a subscription's latest drop at a limit of its backlog, or zeros.
+// LastLimitDrop returns the cause and the elapsed time of a subscription's latest drop at a backlog limit (model.Cause.IsLimit),
+// or zeros.
 func (m *Machine) LastLimitDrop(sub uint64) (cause model.Cause, at int64) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -39,8 +40,8 @@ func (m *Machine) LastLimitDrop(sub uint64) (cause model.Cause, at int64) {
 	return 0, 0
 }
 
-// LimitDropTimes returns an entry for each subscription that has dropped messages at a limit, or is suspended. Like Topics, it
-// is not a consistent snapshot.
+// LimitDropTimes returns an entry for each subscription that has dropped messages at a limit, or is suspended. As with Feeds, the
+// result is not a consistent snapshot.
 func (m *Machine) LimitDropTimes() (list []LimitDropTime) {
 	m.mu.RLock()
 	feeds := slices.Collect(m.droppingFeeds.from(0))

@@ -8,8 +8,8 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// Overflowing returns the sorted IDs of the topic's subscriptions that would exceed max-messages or max-bytes if the
-// topic's totals were at. Its cost depends only on the number of results.
+// Overflowing returns the sorted IDs of the feed's subscriptions that would exceed max-messages or max-bytes if the feed's totals
+// were equal to at. The cost depends only on the number of results.
 func (m *Machine) Overflowing(feed uint64, at Totals) []uint64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -25,21 +25,23 @@ func (m *Machine) Overflowing(feed uint64, at Totals) []uint64 {
 	return slices.Compact(subs)
 }
 
-// largestMessage returns the size above which a new message is dropped for c alone, or 0 if there is no such size.
+// largestMessage returns the size above which c drops a new message on arrival, or 0 if there is no such size. The feed's other
+// cursors still get the message.
 func (c *cursor) largestMessage() uint64 {
 	switch {
 	case c.limits.Overflow == model.OverflowReject:
 		// The leader refuses the message instead.
 		return 0
 	case c.isHistory():
-		// A history cannot report a gap, so it must lose its oldest messages first. Otherwise a replay would be incomplete.
+		// A history cannot report a gap, so it must always drop the oldest messages first. Otherwise a replay would silently omit
+		// a message.
 		return 0
 	}
 	return c.sizeLimits().MaxBytes
 }
 
-// TooSmallFor returns the topic's subscriptions that must drop a message of the given size because it would not fit even
-// into an empty backlog, each with the cause of the drop. Its cost depends only on the number of results.
+// TooSmallFor returns the feed's subscriptions that must drop a message of the given size, each with the cause of the drop. For
+// these subscriptions, the message would not fit even into an empty backlog. The cost depends only on the number of results.
 func (m *Machine) TooSmallFor(feed, bytes uint64) map[uint64]model.Cause {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -49,14 +51,15 @@ func (m *Machine) TooSmallFor(feed, bytes uint64) map[uint64]model.Cause {
 			if c.limits.MaxBytes != 0 && bytes > c.limits.MaxBytes {
 				causes[c.sub] = model.CauseMaxBytes
 			} else {
-				causes[c.sub] = model.CauseDisk // the message would fit max-bytes, so only the lower disk limit excludes it
+				causes[c.sub] = model.CauseDisk // only the disk limit, which is lower than max-bytes, is exceeded
 			}
 		})
 	}
 	return causes
 }
 
-// QueueOn returns the subscription that is the queue at an address. There is at most one, and it has no selector.
+// QueueOn returns the subscription that is the queue at an address. An address has at most one queue, and a queue has no
+// selector.
 func (m *Machine) QueueOn(address string) (sub uint64, ok bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -73,12 +76,12 @@ func (m *Machine) QueueOn(address string) (sub uint64, ok bool) {
 // AgeLimit is the max-age of a subscription. The zero value stands for no subscription.
 type AgeLimit struct {
 	Sub    uint64
-	Millis int64 // math.MaxInt64 if it has no max-age
+	Millis int64 // math.MaxInt64 without a max-age
 	Queue  bool
 }
 
-// AgeLimit returns the max-age of a topic's queue, or else the longest among its subscriptions. Histories and removed
-// subscriptions do not count, because nobody consumes from them. It scans all of the topic's cursors.
+// AgeLimit returns the max-age of a feed's queue, or else the longest max-age among the feed's subscriptions. Histories and
+// removed subscriptions do not count, because they have no consumers. AgeLimit scans all of the feed's cursors.
 func (m *Machine) AgeLimit(feed uint64) (longest AgeLimit) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()

@@ -17,7 +17,7 @@ import (
 type Config struct {
 	State  *storage.State
 	Logger *slog.Logger // optional
-	// Fatal terminates the process when the replica cannot continue without diverging. It must not return.
+	// Fatal terminates the process when the replica cannot continue without diverging. Fatal must not return.
 	Fatal func(msg string, err error)
 }
 
@@ -30,9 +30,9 @@ type Entry struct {
 
 // Machine is a shard's replicated state machine.
 //
-// The Raft group calls Apply, Applied and Restore, one at a time. All other methods are safe for concurrent use, block
-// for at most one Apply, and return copies. Methods that read memory reflect a command as soon as Apply returns.
-// Methods that read storage reflect it after Applied.
+// The Raft group calls Apply, Applied and Restore, never concurrently. All other methods are safe for concurrent use, block for
+// at most one Apply, and return copies. Methods that read memory reflect a command as soon as Apply returns. Methods that read
+// storage reflect the command after Applied.
 type Machine struct {
 	// These components share the Machine's lock.
 	Expiries ExpiryTracker
@@ -47,15 +47,15 @@ type Machine struct {
 	mu             sync.RWMutex // mu guards the following fields. Only the Raft group's goroutine changes the replicated state.
 	last           counters
 	index          uint64 // set by Applied
-	time           int64  // of the last command, in elapsed milliseconds
+	time           int64  // the last command's time, in elapsed milliseconds
 	feeds          map[View]*feed
 	feedsByID      map[uint64]*feed
-	filteredFeeds  model.PatternMap[[]*feed] // those with a selector or a pattern, by View.Address
+	filteredFeeds  model.PatternMap[[]*feed] // the feeds with a selector or a pattern, by View.Address
 	partRefs       map[uint64]int            // reference counts of the parts that several messages share
 	cursors        map[uint64]*cursor
-	historyCursors []*cursor     // those that hold a history, in no particular order
-	droppingFeeds  seqMap[*feed] // by ID, the topics of the cursors that have a drop log
-	nonEmptyFeeds  seqMap[*feed] // by ID, the topics that store a message
+	historyCursors []*cursor     // the cursors that hold a history, in no particular order
+	droppingFeeds  seqMap[*feed] // by ID, the feeds in which a cursor has a drop log
+	nonEmptyFeeds  seqMap[*feed] // by ID, the feeds that store a message
 	changes        changeList
 	streams        map[uint64]*publishStream
 	streamsByOwner map[streamOwner]*publishStream
@@ -68,8 +68,8 @@ type Machine struct {
 	applyCtx applyContext
 }
 
-// counters holds the last sequence number and IDs that the shard has assigned, and the number of meta's last applied
-// request. None is ever reused.
+// counters holds the last sequence number and IDs that the shard has assigned, and the number of meta's last applied request. No
+// number is ever reused.
 type counters struct {
 	seq, feed, stream, dedupPage, metaRequest uint64
 
@@ -114,8 +114,8 @@ func (m *Machine) reset() {
 	m.applyCtx = applyContext{}
 }
 
-// Apply applies one command and writes its changes to b. It does not read storage, so several commands can share a
-// batch. It stores pointers instead of payloads, so the entry must be in the log of the State's group.
+// Apply applies one command and writes the changes to b. Apply does not read storage, so several commands can share a batch.
+// Message records hold pointers into e instead of payloads, so e must be in the Raft log of the group that owns Config.State.
 func (m *Machine) Apply(b *storage.Batch, e Entry) *Result { return m.apply(b, e) }
 
 // batch is the part of storage.Batch that Apply uses.
@@ -132,7 +132,7 @@ func (m *Machine) apply(b batch, e Entry) *Result {
 	result := &Result{Index: e.Index, Time: e.Time}
 	if err := m.decoder.decode(&m.command, e.Data, m.intern); err != nil {
 		if errors.Is(err, pb.ErrNewer) {
-			// Newer replicas apply the command, so skipping it would make this one diverge.
+			// Newer replicas apply the command, so this replica would diverge if it skipped the command.
 			m.config.Fatal("cannot apply a shard's command", err)
 			panic("shard: Fatal returned")
 		}
@@ -154,14 +154,14 @@ func (m *Machine) apply(b batch, e Entry) *Result {
 		}
 	}
 	m.command.Reset() // release the entry's bytes
-	// One wide transaction must not leave megabytes of scratch space with every shard.
+	// A single transaction to many feeds must not leave every shard holding megabytes of scratch space.
 	if cap(m.applyCtx.stored) > maxScratchRecords {
 		m.applyCtx.stored = nil
 	}
 	return result
 }
 
-// maxScratchRecords is the number of message records for which Apply keeps scratch space. It exceeds an ordinary command.
+// maxScratchRecords is the number of message records for which Apply keeps scratch space. An ordinary command stores fewer.
 const maxScratchRecords = 32 << 10
 
 // Applied records that the batches of all entries up to index have been committed to storage.
@@ -171,9 +171,9 @@ func (m *Machine) Applied(index uint64) {
 	m.index = index
 }
 
-// internAddress converts b to a string. It does not allocate if the address has an unfiltered topic.
+// internAddress converts b to a string, without allocating if the address has an unfiltered feed.
 func (m *Machine) internAddress(b []byte) string {
-	// This needs no lock, because it runs on the only goroutine that changes m.topics.
+	// No lock is needed, because this runs on the only goroutine that changes m.feeds.
 	if t, ok := m.feeds[View{Address: string(b)}]; ok {
 		return t.view.Address
 	}

@@ -43,9 +43,9 @@ func readMessage(seq uint64, value []byte) (Message, error) {
 	return m, nil
 }
 
-// MessagesAt reads the messages at seqs, which must ascend, without their payloads. It omits deleted messages.
+// MessagesAt reads the messages at seqs, which must ascend, without payloads. Deleted messages are omitted.
 func (m *Machine) MessagesAt(feed uint64, seqs []uint64) ([]Message, error) {
-	// One iterator is several times as fast as a lookup for each, because the seqs are usually close together.
+	// One iterator is several times as fast as a lookup for each seq, because the seqs are usually close together.
 	it, err := m.config.State.Iter(appendKey(nil, keyMessage, feed), appendKeyAfter(nil, keyMessage, feed))
 	if err != nil {
 		return nil, err
@@ -58,7 +58,7 @@ func (m *Machine) MessagesAt(feed uint64, seqs []uint64) ([]Message, error) {
 			break
 		}
 		if !bytes.Equal(it.Key(), key) {
-			// The message is deleted, and the iterator has stopped at a later one.
+			// The message is deleted, and the iterator has stopped at a later message.
 			continue
 		}
 		message, err := messageOf(it)
@@ -70,8 +70,8 @@ func (m *Machine) MessagesAt(feed uint64, seqs []uint64) ([]Message, error) {
 	return messages, it.Close()
 }
 
-// ReadPayloads sets the Payload of messages, which should be in order. It removes those that have been deleted since
-// they were read, and returns the others. The caller owns the payloads, which may share allocations.
+// ReadPayloads sets the Payload of messages, which should be in order. It removes from the slice any message that has been
+// deleted in the meantime, and returns the rest. The caller owns the payloads, which may share allocations.
 func (m *Machine) ReadPayloads(messages []Message) ([]Message, error) {
 	pointers := make([]storage.Pointer, len(messages))
 	for i := range messages {
@@ -119,14 +119,14 @@ func (m *Machine) Oldest(sub uint64) (Message, bool, error) {
 		return m.Oldest(sub)
 	}
 	if found {
-		// The read also tightens the max-age deadline, which saves the tracker a read of its own.
+		// The read also tightens the max-age deadline, which saves the ExpiryTracker a read.
 		m.Expiries.observeOldest(c, floor, first.Time)
 	}
 	return first, found, err
 }
 
-// firstAfter reads the first message after seq, without its payload. If seq is a cursor's floor the message is
-// unsettled, because the floor would otherwise have moved past it.
+// firstAfter reads the first message after seq, without the payload. If seq is a cursor's floor, that message is unsettled,
+// because the floor would otherwise have moved past the message.
 func (m *Machine) firstAfter(feed, seq uint64) (Message, bool, error) {
 	w, err := m.Messages(feed, seq+1)
 	if err != nil {
@@ -140,7 +140,7 @@ func (m *Machine) firstAfter(feed, seq uint64) (Message, bool, error) {
 	return first, found, w.Close()
 }
 
-// lastMessage reads the last message of a topic, without its payload.
+// lastMessage reads the last message of a feed, without the payload.
 func lastMessage(state *storage.State, feed uint64) (last Message, found bool, err error) {
 	it, err := state.Iter(appendKey(nil, keyMessage, feed), appendKeyAfter(nil, keyMessage, feed))
 	if err != nil {
@@ -164,7 +164,7 @@ func messageOf(it *storage.Iter) (Message, error) {
 	return m, nil
 }
 
-// Messages returns an iterator over a topic's messages, starting at seq from.
+// Messages returns an iterator over a feed's messages, starting at seq from.
 func (m *Machine) Messages(feed, from uint64) (*Iterator, error) {
 	return m.newIterator(feed, from, math.MaxUint64, spans{})
 }
@@ -172,7 +172,7 @@ func (m *Machine) Messages(feed, from uint64) (*Iterator, error) {
 // Pending returns an iterator over a subscription's current backlog, starting at seq from. It returns
 // storage.ErrNotFound if the subscription has no cursor.
 func (m *Machine) Pending(sub, from uint64) (*Iterator, error) {
-	m.mu.Lock() // for the snapshot of the ranges
+	m.mu.Lock() // taking a snapshot of the ranges needs the write lock
 	c := m.cursors[sub]
 	if c == nil {
 		m.mu.Unlock()
@@ -207,8 +207,8 @@ func (m *Machine) newIterator(feed, from, through uint64, skip spans) (*Iterator
 	return &Iterator{it: it, feed: feed, skip: skip}, nil
 }
 
-// Iterator iterates over a snapshot of stored messages. It is not safe for concurrent use. Close it promptly, because
-// it keeps deleted data on disk.
+// Iterator iterates over a snapshot of stored messages, and is not safe for concurrent use. Close an Iterator promptly, because
+// the snapshot keeps deleted data on disk.
 type Iterator struct {
 	it      *storage.Iter
 	feed    uint64
@@ -240,7 +240,7 @@ func (w *Iterator) readFrom(valid bool) bool {
 		if !ok || settled.Through < w.message.Seq {
 			return true
 		}
-		// The message is settled. Skip its whole range with one seek.
+		// The message is settled. Skip the whole settled range with one seek.
 		valid = w.it.SeekGE(appendKey(nil, keyMessage, w.feed, settled.Through+1))
 	}
 	return false

@@ -8,10 +8,15 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// A large message is stored as a payload and a tail. The router uploads the tail ahead of the publish, in parts, under
-// an ID that the shard assigns when the first part arrives. The publish then transfers that ID to the message, so no
-// bytes move. An ID always belongs to one upload or one message, and its parts are deleted with that owner. The
-// exception is a message in several topics; see selectors.go.
+// A large message is stored as a payload, which is the start of the message, and a tail, which is the rest:
+//
+//  1. The router uploads the tail in parts, ahead of the publish. The shard assigns a parts ID when the first part arrives.
+//  2. The publish transfers the parts ID from the upload to the message, so no bytes move.
+//
+// For example, a tail of 1 MiB takes at least 32 part records (maxPartRecordBytes), and at least four calls to ReadTail.
+//
+// A parts ID always belongs to one upload or one message, and the parts are deleted with that owner. The exception is a message
+// in several feeds, whose tail is reference counted; see selectors.go.
 
 const (
 	// maxPartRecordBytes bounds the payload of a part record, which storage verifies, reads and moves as a whole.
@@ -22,7 +27,7 @@ const (
 
 // partsRef refers to the part records of an upload or of a message's tail.
 type partsRef struct {
-	id   uint64 // the first number of their keys; a seq, so it is never reused
+	id   uint64 // the first number in the records' keys; a seq, and so never reused
 	size uint64 // in bytes
 }
 
@@ -32,7 +37,7 @@ type partsEntry struct {
 	partsRef
 }
 
-// partsList holds the uploads of a stream or the tails of a topic, sorted by number.
+// partsList holds the uploads of a stream or the tails of a feed, sorted by number.
 type partsList []partsEntry
 
 func (l partsList) find(number uint64) (int, bool) {
@@ -70,7 +75,7 @@ func (m *Machine) Uploads(stream uint64) []Upload {
 	return list
 }
 
-// UploadedBytes returns the stored size of an upload, or 0 if it does not exist.
+// UploadedBytes returns the stored size of an upload, or 0 if the upload does not exist.
 func (m *Machine) UploadedBytes(stream, number uint64) uint64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -101,9 +106,8 @@ func (m *Machine) UploadUsage() (n int, bytes uint64) {
 	return n, bytes
 }
 
-// ReadTail reads a chunk of a message's tail, starting at offset. The chunk has at most 256 KiB, and the caller owns
-// it. last reports whether it ends the message. The error is storage.ErrNotFound if the message does not exist or has no
-// tail.
+// ReadTail reads a chunk of a message's tail, starting at offset. The caller owns the chunk, which has at most 256 KiB. last
+// reports whether the chunk ends the message. The error is storage.ErrNotFound if the message does not exist or has no tail.
 func (m *Machine) ReadTail(feed, seq, offset uint64) (chunk []byte, last bool, err error) {
 	parts, ok := m.tailOf(feed, seq)
 	if !ok {
@@ -148,11 +152,11 @@ func (m *Machine) tailOf(feed, seq uint64) (partsRef, bool) {
 	return partsRef{}, false
 }
 
-// findParts returns the pointers to a tail's bytes from offset on, up to maxTailReadBytes, and how many bytes of the
-// first one precede offset. The result is valid only if closing the iterator succeeds.
+// findParts returns the pointers to a tail's bytes from offset on, up to maxTailReadBytes. skip is the number of bytes of the
+// first record that precede offset. The result is valid only if closing the iterator succeeds.
 func findParts(it *storage.Iter, id, offset uint64) (pointers []storage.Pointer, skip uint64, err error) {
 	end := offset
-	// A record's key has the offset of its first byte, so the last key at or before offset has the first byte to read.
+	// A record's key holds the offset of the record's first byte, so start at the last key at or before offset.
 	for ok := it.SeekLT(appendKeyAfter(nil, keyPart, id, offset)); ok; ok = it.Next() {
 		_, _, at, _ := parseKey(it.Key())
 		p, _, err := storage.CutPointer(it.Value())
@@ -160,7 +164,7 @@ func findParts(it *storage.Iter, id, offset uint64) (pointers []storage.Pointer,
 			skip = offset - at
 			end = at
 		}
-		// Each record must start where the previous one ends, and the first must contain offset.
+		// Each record must start where the previous record ends, and the first record must contain offset.
 		if err != nil || at != end || at+uint64(p.Length) <= offset {
 			return nil, 0, fmt.Errorf("%w: parts %d: no record for offset %d", storage.ErrCorrupt, id, max(end, offset))
 		}
@@ -175,8 +179,8 @@ func findParts(it *storage.Iter, id, offset uint64) (pointers []storage.Pointer,
 	return pointers, skip, nil
 }
 
-// check verifies that the entries are ordered and non-empty, and that no parts ID exceeds its count in refs. It adds
-// the references that it finds to ids.
+// check verifies that the entries are ordered and non-empty, and that no parts ID has more references than refs allows. The
+// references in l are added to ids.
 func (l partsList) check(ids, refs map[uint64]int, last counters) error {
 	for i, x := range l {
 		tooManyRefs := ids[x.id] >= max(refs[x.id], 1)

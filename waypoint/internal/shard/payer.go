@@ -9,7 +9,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// readDefinition sets the fields that follow from the cursor's definition.
+// readDefinition derives c.payer and c.boundQueue from the cursor's definition.
 func (c *cursor) readDefinition() {
 	var create pb.MetaCreate
 	if err := proto.Unmarshal([]byte(c.definition), &create); err != nil {
@@ -26,8 +26,8 @@ func (m *Machine) CursorsOf(user string) int {
 	return len(m.subsWhere(func(c *cursor) bool { return c.payer == user }))
 }
 
-// LargestUnlimited returns the bytes of a user's largest backlog in a topic, among those that have no disk limit. It scans
-// the topic's cursors.
+// LargestUnlimited returns the size in bytes of a user's largest backlog in a feed, ignoring backlogs that have a disk limit. It
+// scans the feed's cursors.
 func (m *Machine) LargestUnlimited(feed uint64, user string) (bytes uint64, found bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()

@@ -27,9 +27,9 @@ func (p Priority) Level() int { return int(p - MinPriority) }
 
 func isPriority(n int32) bool { return int32(MinPriority) <= n && n <= int32(MaxPriority) }
 
-// PriorityMarks is nil, or has a high-water mark for each Priority.Level. A message may have been delivered if either the
-// cursor's high-water mark or that of its priority covers it (G4). With a single mark, one urgent message would make a new
-// leader flag the whole backlog before it as redelivered.
+// PriorityMarks is nil, or has a high-water mark for each Priority.Level. A message may have been delivered if its seq is at or
+// below either the cursor's high-water mark or the mark of the message's priority (G4). With a single mark, delivering one urgent
+// message at seq 1,000 would make a new leader flag the whole backlog below 1,000 as redelivered.
 type PriorityMarks []uint64
 
 // At returns the mark of a priority.
@@ -56,13 +56,13 @@ func (m *PriorityMarks) Raise(p Priority, seq uint64) {
 	(*m)[p.Level()] = max(m.At(p), seq)
 }
 
-// priorityRecords is a cursor's record of deliveries for each Priority.Level. It is nil until a priority gets a mark, and
+// priorityRecords is a cursor's record of deliveries for each Priority.Level. The slice is nil until a priority gets a mark, and
 // remains when priority delivery is turned off.
 type priorityRecords []priorityRecord
 
 type priorityRecord struct {
 	mark          uint64
-	interruptions interruptions // those of the cursor, each cut to the marks at its time
+	interruptions interruptions // The cursor's interruptions, each capped at the marks that applied to this priority at the time.
 }
 
 func (records priorityRecords) marks() (marks PriorityMarks) {

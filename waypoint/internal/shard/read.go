@@ -25,7 +25,7 @@ func (m *Machine) LastSeq() uint64 {
 	return m.last.seq
 }
 
-// Time returns the elapsed time of the last command that was applied. After Restore it may be that of an earlier one.
+// Time returns the elapsed time of the last applied command. After Restore, the result may be the time of an earlier command.
 func (m *Machine) Time() int64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -39,15 +39,15 @@ func (m *Machine) LastMetaRequest() uint64 {
 	return m.last.metaRequest
 }
 
-// Feed returns the topic with the given ID.
+// Feed returns the feed with the given ID.
 func (m *Machine) Feed(id uint64) (Feed, bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	return m.feedsByID[id].describeIfExists()
 }
 
-// Needed returns a lower bound for the messages of a topic that are in a backlog: the backlog of one of the cursors with
-// the lowest floor.
+// Needed returns a lower bound on the messages of a feed that are in any backlog. The bound is the backlog of a cursor with the
+// lowest floor.
 func (m *Machine) Needed(feed uint64) Totals {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -58,7 +58,7 @@ func (m *Machine) Needed(feed uint64) Totals {
 	return t.heaps[byFloor].top().backlog()
 }
 
-// FindFeed returns the topic of a view.
+// FindFeed returns the feed of a view.
 func (m *Machine) FindFeed(view View) (Feed, bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -72,8 +72,8 @@ func (t *feed) describeIfExists() (Feed, bool) {
 	return t.describe(), true
 }
 
-// Feeds returns all topics, sorted by address and selector. Commands may be applied while it runs, so the result is
-// not a consistent snapshot.
+// Feeds returns all feeds, sorted by address and selector. Commands may be applied during the call, so the result is not a
+// consistent snapshot.
 func (m *Machine) Feeds() []Feed {
 	m.mu.RLock()
 	views := slices.Collect(maps.Keys(m.feeds))
@@ -88,7 +88,7 @@ func (m *Machine) Feeds() []Feed {
 	return list
 }
 
-// readChunkSize is the number of topics or cursors that a listing visits under one lock. It bounds how long Apply
+// readChunkSize is the number of feeds or cursors that a listing visits before releasing the lock, which bounds how long Apply
 // waits.
 const readChunkSize = 256
 
@@ -132,14 +132,15 @@ func (m *Machine) Cursor(sub uint64) (Cursor, bool) {
 	return c.describe(), true
 }
 
-// Cursors yields all cursors, sorted by subscription ID. Like Topics, it is not a consistent snapshot.
-// It holds only a few cursors in memory at a time. The loop's body may call the Machine.
+// Cursors yields all cursors, sorted by subscription ID. As with Feeds, the result is not a consistent snapshot. Only
+// readChunkSize cursors are held in memory at a time. The loop's body may call the Machine.
 func (m *Machine) Cursors() iter.Seq[Cursor] {
 	return m.CursorsExcept(func(uint64, bool) bool { return false })
 }
 
-// CursorsExcept is like Cursors, but lets the caller skip the subscriptions that are caught up, which saves describing them.
-// They have no backlog, loss, seek or pause. skip runs with the lock held and must not call the Machine.
+// CursorsExcept is like Cursors, but omits each caught-up subscription for which skip returns true, which saves building the
+// Cursor. A caught-up subscription has no backlog, drop, seek or pause. skip runs with the lock held and must not call the
+// Machine.
 func (m *Machine) CursorsExcept(skip func(sub uint64, hasAcked bool) bool) iter.Seq[Cursor] {
 	return func(yield func(Cursor) bool) {
 		var chunk []Cursor
@@ -165,7 +166,7 @@ func (c *cursor) isCaughtUp() bool {
 	return hasAckedAll && isRunning && c.seeks.count == 0 && !c.isHistory()
 }
 
-// FeedOf returns the ID of a subscription's topic. Unlike Cursor, it is cheap enough to call per message.
+// FeedOf returns the ID of a subscription's feed. Unlike Cursor, FeedOf is cheap enough to call per message.
 func (m *Machine) FeedOf(sub uint64) (feed uint64, ok bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -200,9 +201,9 @@ func (c *cursor) describe() Cursor {
 	d.DiskBytes = c.diskBytes()
 	d.Recoverable = c.recoverable()
 	d.Forwarded = c.forwarder.id != 0
-	// The cursor counts the missed messages only when it resumes, but they are lost already.
+	// The cursor counts the messages dropped while suspended only on resuming, but these messages are already lost.
 	d.Causes[d.SuspendCause] = d.Causes[d.SuspendCause].Add(d.DroppedWhileSuspended)
-	// These messages were meant for another subscription, so they are no loss to this one.
+	// These messages were meant for another subscription, and are no loss to this subscription.
 	d.Causes[model.CauseElsewhere] = Totals{}
 	d.Superseded = c.dropped[model.CauseSuperseded].Messages
 	d.Causes[model.CauseSuperseded] = Totals{}
@@ -212,8 +213,8 @@ func (c *cursor) describe() Cursor {
 	return d
 }
 
-// EmptyQueues calls fn with each queue among subs that has neither a backlog nor kept messages, and the seq of its topic's
-// head. fn runs with the lock held and must not call the Machine.
+// EmptyQueues calls fn with each queue among subs that has neither a backlog nor recoverable messages, and with the seq of the
+// head of the queue's feed. fn runs with the lock held and must not call the Machine.
 func (m *Machine) EmptyQueues(subs []uint64, fn func(c Cursor, head uint64)) {
 	m.eachCursor(subs, func(c *cursor) {
 		if c.isQueue() && c.backlog().Messages == 0 && c.recoverable().Messages == 0 {
@@ -262,7 +263,7 @@ func (m *Machine) subsWhere(match func(*cursor) bool) (subs []uint64) {
 	return subs
 }
 
-// Subscribers returns the sorted IDs of a topic's subscriptions.
+// Subscribers returns the sorted IDs of a feed's subscriptions.
 func (m *Machine) Subscribers(feed uint64) []uint64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -296,8 +297,9 @@ func (m *Machine) IsSettled(sub, seq uint64) bool {
 	return c == nil || c.settled(seq)
 }
 
-// MayHaveSettledForOthers reports whether a cursor may have settled a message because it was only for other subscriptions, as a
-// requeued dead letter is. Such messages are only counted, and a seek resets the count.
+// MayHaveSettledForOthers reports whether a cursor may have settled a message because the message was meant only for other
+// subscriptions, as a requeued dead letter is. The answer is conservative, because the cursor only counts such messages, and a
+// seek resets the count.
 func (m *Machine) MayHaveSettledForOthers(sub, seq uint64) bool {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -316,7 +318,7 @@ func (m *Machine) LastSettled(sub uint64) uint64 {
 	return 0
 }
 
-// failedMessage returns the entry for a message, or the zero value if it has none.
+// failedMessage returns a message's entry in cursor.failed, or the zero value if there is no entry.
 func (m *Machine) failedMessage(sub, seq uint64) failedMessage {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -328,8 +330,8 @@ func (m *Machine) failedMessage(sub, seq uint64) failedMessage {
 	return failedMessage{}
 }
 
-// Attempts returns the number of unsuccessful deliveries that routers have reported for a message (FailDelivery.Count),
-// including those that seeks have added.
+// Attempts returns the number of unsuccessful deliveries that routers have reported for a message (FailDelivery.Count), including
+// the attempts that seeks have added.
 func (m *Machine) Attempts(sub, seq uint64) (n uint32) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -348,7 +350,7 @@ func (m *Machine) Failures(sub, seq uint64) uint32 {
 	return m.failedMessage(sub, seq).failures &^ deadLetterFlags
 }
 
-// AnnotationVersion returns how many times a message's annotations have been set, or 0 if it has none.
+// AnnotationVersion returns how many times a message's annotations have been set, or 0 without annotations.
 func (m *Machine) AnnotationVersion(sub, seq uint64) uint32 {
 	return m.failedMessage(sub, seq).annotationVersion
 }

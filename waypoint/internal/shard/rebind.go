@@ -13,23 +13,26 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// A Rebind gives a cursor another address or selector for later messages. The cursor's floor, ranges, gap and drop log are
-// all expressed in its topic's totals, so it can only continue in a topic with the same records:
+// A Rebind gives a cursor another address or selector for later messages. The cursor's floor, ranges, gap and drop log are all
+// expressed in the totals of its feed, so the cursor can only continue in a feed with the same records:
 //
-//   - If the cursor is alone in its topic, the topic takes the new view.
-//   - Otherwise the leader first builds a fork. Each Fork operation copies some records, unchanged, to a new topic ID. They
-//     point to the same payloads. Nothing reads a fork, so the subscription works as usual meanwhile. Once the fork has
-//     reached the head, the Rebind turns it into a topic and moves the cursor there.
+//   - If the cursor is alone in its feed, the feed takes the new view.
+//   - Otherwise the leader first builds a fork. Each Fork operation copies some records, unchanged, to a new feed ID. The copied
+//     records point to the same payloads. Nothing reads a fork, so the subscription works as usual meanwhile. Once the fork has
+//     reached the head, the Rebind turns the fork into a feed and moves the cursor there.
 //
-// Either way the topic then has messages of two views, so it stays private to the cursor (View.Sub).
+// For example, a cursor with floor 400 and no recoverable drops shares a feed whose head is 1,000. The fork gets the records
+// 401..1,000, and any that are published while the fork is built.
+//
+// Either way, the cursor's feed then has messages of two views, and so stays private to the cursor (View.Sub).
 //
 // The rejected design was to requeue the backlog to a new subscription. That copies payloads, mixes old and new messages, and
 // loses the delivery counts and the drop log.
 
-// fork is an unfinished copy of a topic's records for one of its cursors. A topic has at most one.
+// fork is an unfinished copy of a feed's records, made for one of the feed's cursors. A feed has at most one fork.
 type fork struct {
 	sub     uint64
-	id      uint64   // of the future topic
+	id      uint64   // the ID of the future feed
 	begin   Position // the cursor needs nothing up to here
 	through uint64   // the records up to this seq are copied
 }
@@ -42,7 +45,7 @@ func (c *cursor) canRebind() bool {
 	return len(t.cursors) == 1 || (t.fork.isFor(c) && t.fork.through >= t.head.Seq)
 }
 
-// firstNeeded returns the position before the oldest stored message that c has in its backlog or keeps.
+// firstNeeded returns the position before the oldest stored message that is in c's backlog or recoverable for c.
 func (c *cursor) firstNeeded() Position {
 	first := c.floor
 	if c.drops != nil {
@@ -64,11 +67,11 @@ func (c *cursor) forkedThrough() uint64 {
 	return c.firstNeeded().Seq
 }
 
-// forkRecordBytes is about what a record adds to a command, apart from its value.
+// forkRecordBytes is the approximate size that a record adds to a command, excluding the record's value.
 const forkRecordBytes = 12
 
-// ReadFork returns the next operation that must precede a subscription's Rebind, or nil if there is none. size is that of
-// its records, which exceed maxBytes by at most one. No command may be in flight.
+// ReadFork returns the next Fork that must precede a subscription's Rebind, or nil if no Fork is needed. size is the size of the
+// Fork's records in bytes, and exceeds maxBytes by at most one record. No command may be in flight.
 func (m *Machine) ReadFork(sub uint64, maxBytes int) (x *Fork, size int, err error) {
 	m.mu.RLock()
 	c := m.cursors[sub]
@@ -147,7 +150,7 @@ func (ac *applyContext) forkedMessages(t *feed, x *Fork) ([]copiedRecord, error)
 	return records, nil
 }
 
-// discardFork deletes the fork of a topic, if it has one.
+// discardFork deletes the feed's fork, if any.
 func (ac *applyContext) discardFork(t *feed) {
 	if t.fork != nil {
 		ac.deleteReferences(keyMessage, t.fork.id, 0, math.MaxUint64)
@@ -156,7 +159,7 @@ func (ac *applyContext) discardFork(t *feed) {
 	}
 }
 
-// discardForkOf deletes the fork of a cursor, if it has one.
+// discardForkOf deletes the fork that is being built for c, if any.
 func (ac *applyContext) discardForkOf(c *cursor) {
 	if c.feed.fork.isFor(c) {
 		ac.discardFork(c.feed)
@@ -175,7 +178,7 @@ func (ac *applyContext) rebind(item int, x *Rebind) {
 	t := c.feed
 	view := c.nextView(x, ac.m.last.seq)
 	if len(t.cursors) == 1 {
-		ac.discardFork(t) // the other cursors have left since it began
+		ac.discardFork(t) // the other cursors have left since the fork began
 		ac.m.removeFeed(t)
 		t.setView(view)
 		ac.m.addFeed(t)
@@ -190,7 +193,7 @@ func (ac *applyContext) rebind(item int, x *Rebind) {
 	ac.touchFeed(t)
 }
 
-// nextView returns the view that a Rebind gives to c, for the messages after a seq.
+// nextView returns the view that a Rebind gives to c, for the messages after the seq since.
 func (c *cursor) nextView(x *Rebind, since uint64) View {
 	t := c.feed
 	view := View{Address: string(x.Address), Selector: string(x.Selector), Sub: x.Sub, FirstAddress: t.view.FirstAddress, Since: since}
@@ -199,14 +202,14 @@ func (c *cursor) nextView(x *Rebind, since uint64) View {
 	}
 	addresses := slices.Collect(model.Elements(view.Address))
 	if c.hasMessages() {
-		// The list can exceed model.CheckListSize. Further edits are then refused until it has shrunk.
+		// The list can fail model.CheckListSize. Further edits are then refused until the list has shrunk.
 		addresses = slices.AppendSeq(addresses, model.Elements(cmp.Or(c.storedAddresses(), t.view.Address)))
 	}
 	view.AllAddresses = model.JoinList(addresses)
 	return view
 }
 
-// hasMessages reports whether c has a backlog or keeps dropped messages.
+// hasMessages reports whether c has a backlog or recoverable messages.
 func (c *cursor) hasMessages() bool { return c.backlog().Messages > 0 || c.recoverable().Messages > 0 }
 
 // storedAddresses returns Cursor.StoredAddresses.
@@ -215,19 +218,19 @@ func (c *cursor) storedAddresses() string {
 	if t.view.Sub == 0 || !c.hasMessages() {
 		return ""
 	}
-	// Seqs would not do, because the floor need not advance over those of other topics.
+	// Compare totals instead of seqs, because the floor need not advance over the seqs of other feeds.
 	if c.firstNeeded().Totals.Covers(t.earlierEnd.Totals) {
 		return ""
 	}
 	return t.view.AllAddresses
 }
 
-// ReboundSince reports whether a cursor was rebound after a part was prepared. It scans all cursors.
+// ReboundSince reports whether any cursor was rebound after the transaction part p was prepared. It scans all cursors.
 func (m *Machine) ReboundSince(p PreparedPart) bool {
 	return len(m.subsWhere(func(c *cursor) bool { return c.feed.view.Since >= p.parts })) > 0
 }
 
-// finishFork turns the complete fork of c into a topic, and moves c there.
+// finishFork turns the complete fork of c into a feed, and moves c there.
 func (ac *applyContext) finishFork(item int, c *cursor, view View) {
 	old := c.feed
 	f := old.fork
@@ -257,7 +260,8 @@ func (ac *applyContext) finishFork(item int, c *cursor, view View) {
 	ac.touchFeed(t)
 	ac.m.moveCursor(c, t)
 
-	// The records before the fork's beginning were not copied. Trimming them frees nothing, so it is not counted.
+	// The records before the fork's beginning were not copied. Trimming that range frees nothing, and does not count in
+	// Result.Trimmed.
 	if f.begin.Seq > t.trimmed.Seq {
 		trimmed := ac.result.Trimmed
 		ac.trim(item, &Trim{Feed: t.id, Range: between(t.trimmed, f.begin)})
@@ -265,7 +269,7 @@ func (ac *applyContext) finishFork(item int, c *cursor, view View) {
 	}
 }
 
-// moveCursor moves c to a topic with the same positions as its own.
+// moveCursor moves c to a feed that has the same positions as c's current feed.
 func (m *Machine) moveCursor(c *cursor, to *feed) {
 	oldest := m.Expiries.oldestBound(c)
 	m.Expiries.remove(c)
@@ -280,8 +284,8 @@ func (m *Machine) moveCursor(c *cursor, to *feed) {
 	m.Expiries.restart(c, oldest)
 }
 
-// HasMoved reports whether a Rebind has moved a subscription out of a topic. A read of that topic must then be repeated, because
-// it may have lacked messages of the subscription.
+// HasMoved reports whether a Rebind has moved a subscription out of a feed. A caller that has read the old feed must then repeat
+// the read, because the old feed may have lacked messages of the subscription.
 func (m *Machine) HasMoved(sub, feed uint64) bool {
 	current, exists := m.FeedOf(sub)
 	return exists && current != feed

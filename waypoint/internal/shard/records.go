@@ -28,17 +28,18 @@ func recordError(err error) error {
 	return fmt.Errorf("%w: %w", storage.ErrCorrupt, err)
 }
 
-// messageRecord is a message in a topic. Its value follows the pointer to its payload (see storage.Batch.SetReference).
+// messageRecord is the stored record of a message in a feed. In the stored value, the record follows the pointer to the payload
+// (see storage.Batch.SetReference).
 type messageRecord struct {
-	time    int64  // elapsed milliseconds when it was stored
-	after   Totals // the topic's totals, including this message
+	time    int64  // when the message was stored, in elapsed milliseconds
+	after   Totals // the feed's totals, including this message
 	expiry  Expiry
 	delay   Delay
 	group   uint64   // see StreamPublish.Group
 	tail    partsRef // the bytes that follow the payload, if any
-	shared  bool     // other topics stored it too
-	address string   // only in the topic of a pattern
-	copy    Copy     // zero unless it is a redelivered copy
+	shared  bool     // other feeds also stored the message
+	address string   // set only if the view does not imply it; see View.Recorded
+	copy    Copy     // zero unless the message is a redelivered copy
 
 	priority Priority
 	valueKey model.Digest // see StreamPublish.ValueKey
@@ -126,7 +127,7 @@ func (m *messageRecord) decode(b []byte) error {
 	return recordError(f.Finish())
 }
 
-// progress is the part of a cursor that an in-order acknowledgement changes. It has a record of its own.
+// progress is the part of a cursor that an in-order acknowledgement changes. It is stored as a separate, small record.
 type progress struct {
 	floor         Position // every message up to here is settled
 	highWaterMark uint64   // no later message has been delivered
@@ -141,7 +142,7 @@ func (p *progress) append(b []byte) []byte {
 	b = binary.AppendUvarint(b, p.highWaterMark)
 	b = binary.AppendUvarint(b, uint64(p.ackedAt))
 	b = append(appendTotals(b, p.acknowledged), 0)
-	count := len(b) - 1 // of the causes that follow; a one-byte varint
+	count := len(b) - 1 // index of the number of causes that follow, a one-byte varint
 	for cause := range p.dropped {
 		if t := p.dropped[cause]; t != (Totals{}) {
 			b[count]++
@@ -164,11 +165,11 @@ func (p *progress) decode(b []byte) error {
 	return recordError(f.Finish())
 }
 
-// spanRecord is a page of a topic's holes or of a cursor's settled ranges. Each range is encoded relative to the end of
-// the previous one.
+// spanRecord is a page of a feed's holes or of a cursor's settled ranges. Each range is encoded relative to the end of the
+// previous range.
 type spanRecord struct {
 	first  uint64  // the lowest seq of the page; stored in the key, not in the record
-	ranges []Range // in order; at least one
+	ranges []Range // sorted; never empty
 }
 
 // minSpanBytes is the size of the shortest encoding of a range in a spanRecord.
@@ -207,8 +208,8 @@ func (s *spanRecord) decode(b []byte) error {
 	return recordError(f.Finish())
 }
 
-// append encodes the gap. A subscription that stays at its limit rewrites this record with every batch of publishes,
-// and protobuf would double the cost of that.
+// append encodes the gap by hand. A subscription that stays at its limit rewrites this record with every batch of publishes, and
+// protobuf would double the cost of each write.
 func (g *gap) append(b []byte) []byte {
 	b = binary.AppendUvarint(append(b, pb.BaseVersion), g.version)
 	b = appendCauses(b, &g.totals)
@@ -224,7 +225,7 @@ func (g *gap) append(b []byte) []byte {
 
 func appendCauses(b []byte, causes *[model.NumCauses]uint64) []byte {
 	b = append(b, 0)
-	count := len(b) - 1 // of the causes that follow; a one-byte varint
+	count := len(b) - 1 // index of the number of causes that follow, a one-byte varint
 	for cause, n := range causes {
 		if n != 0 {
 			b[count]++
@@ -253,7 +254,7 @@ func (g *gap) decode(b []byte) error {
 	return recordError(f.Finish())
 }
 
-// append encodes the run. Its From is in the key.
+// append encodes the drop extent, except for From, which is stored in the key.
 func (r *DropExtent) append(b []byte) []byte {
 	b = append(b, pb.BaseVersion, byte(r.Cause), byte(r.State))
 	b = codec.AppendUints(b, uint64(r.First), uint64(r.Last), r.Through)
@@ -273,7 +274,7 @@ func (r *DropExtent) decode(b []byte) error {
 	return recordError(f.Finish())
 }
 
-// appendSums encodes what the log has apart from its runs.
+// appendSums encodes the parts of the drop log other than the extents: Redelivered and Folded.
 func (l *DropLog) appendSums(b []byte) []byte {
 	b = codec.AppendUints(append(b, pb.BaseVersion), l.Redelivered, uint64(len(l.Folded)))
 	for _, f := range l.Folded {

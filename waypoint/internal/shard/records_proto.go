@@ -11,12 +11,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// appendProto appends the encoding of m. It is deterministic because shard.proto has no map fields.
+// appendProto appends the encoding of m. The encoding is deterministic because shard.proto has no map fields.
 func appendProto(b []byte, m proto.Message) []byte {
 	b, err := proto.MarshalOptions{}.MarshalAppend(b, m)
 	if err != nil {
-		// Only invalid UTF-8 in a string field fails. Those fields hold constants, and names of routers and subscriptions
-		// that were decoded from a protobuf string: package rpc encodes even the calls that a node makes to itself.
+		// Encoding fails only on invalid UTF-8 in a string field, which cannot occur. The string fields hold constants, and names
+		// of routers and subscriptions that were already decoded from a protobuf string, because package rpc encodes even the
+		// calls that a node makes to itself.
 		panic(fmt.Sprintf("shard: encode %T: %v", m, err))
 	}
 	return b

@@ -10,7 +10,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// Restore rebuilds the in-memory state from storage. Of the messages it reads only the last one of each topic.
+// Restore rebuilds the in-memory state from storage. It reads no message records except the last message of each feed.
 func (m *Machine) Restore() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -32,13 +32,13 @@ type restorer struct {
 	keySets  map[uint64]*keySet // by ID
 }
 
-// recordFunc receives the two numbers of a key, and its value.
+// recordFunc receives the two numbers of a record's key, and the record's value.
 type recordFunc func(first, second uint64, value []byte) error
 
 func (r *restorer) run() error {
 	m := r.m
 	m.time = 0
-	// Owners come before the records that belong to them.
+	// Each owner, such as a feed or a cursor, is loaded before the records that refer to it.
 	for _, step := range []struct {
 		kind keyKind
 		load recordFunc
@@ -73,7 +73,8 @@ func (r *restorer) run() error {
 		}
 	}
 	for _, t := range m.feedsByID {
-		// A publish writes only its message, so the last message determines the head unless a hole follows it.
+		// A publish does not rewrite the feed's record, so the last message determines the head, unless a hole follows that
+		// message.
 		last, ok, err := lastMessage(m.config.State, t.id)
 		if err != nil {
 			return err
@@ -82,13 +83,14 @@ func (r *restorer) run() error {
 			t.head = Position{Seq: last.Seq, Totals: last.After}
 		}
 		if t.prependedAt.Seq > t.head.Seq {
-			// Every stored message was prepended, and the head lies beyond the last of them.
+			// Every stored message was prepended, so the head lies beyond the last stored message.
 			t.head = t.prependedAt
 		}
 		t.lastExpiring = t.head.Seq // any stored message may expire
 		m.updateNonEmpty(t)
 	}
-	// A cursor's keys in the heaps depend on its progress, status and suspension and on the head, so this comes last.
+	// This step comes last, because a cursor's keys in the heaps depend on the cursor's progress, status and suspension, and on
+	// the feed's head.
 	for _, c := range r.cursors {
 		c.feed.addCursor(c)
 		m.Expiries.restart(c, 0)
@@ -169,7 +171,7 @@ func (r *restorer) feed(id, _ uint64, value []byte) error {
 
 func (r *restorer) holes(t *feed, page uint64, value []byte) error {
 	last, err := t.holes.restore(page, value)
-	// The pages arrive in order, so this leaves the head at the last hole. run advances it if a message follows.
+	// The pages arrive in order, so the head ends up at the last hole. restorer.run advances the head if a message follows.
 	t.head = last.end()
 	return err
 }
@@ -183,7 +185,7 @@ func (r *restorer) tail(t *feed, seq uint64, value []byte) error {
 	var record pb.ShardPartsRecord
 	err := unmarshalRecord(value, &record)
 	t.tails = append(t.tails, partsEntry{seq, partsRef{record.Id, record.Bytes}})
-	// Reference counts are not stored. The Machine keeps only those of shared tails.
+	// Reference counts are not stored, so recompute them. Machine.partRefs has entries only for shared tails.
 	if r.partRefs[record.Id]++; r.partRefs[record.Id] > 1 {
 		r.m.partRefs[record.Id] = r.partRefs[record.Id]
 	}

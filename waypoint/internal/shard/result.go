@@ -1,20 +1,21 @@
 package shard
 
-// Result is the outcome of Apply, which the leader receives. It does not alias the entry's bytes.
+// Result is the outcome of Apply, which the leader receives. A Result does not alias the bytes of the log entry.
 type Result struct {
-	Index uint64 // of the entry
-	Time  int64  // of the entry, in elapsed milliseconds
+	Index uint64 // index of the log entry
+	Time  int64  // time of the log entry, in elapsed milliseconds
 
 	Streams  []PublishStream // one for each OpenStream
 	Created  []CreateResult  // one for each CreateCursor
-	Attached []bool          // one for each Attach; false if it was ignored
+	Attached []bool          // one for each Attach; false if the Attach was ignored
 	Publish  []PublishResult // one for each publish
 	Trimmed  Totals          // deleted by Trim operations
 
-	// UpstreamGaps lists the subscriptions whose gaps have grown by drops at another cluster. It may repeat one.
+	// UpstreamGaps lists the subscriptions whose gaps grew because another cluster dropped messages. The list may contain
+	// duplicates.
 	UpstreamGaps []uint64
 
-	// Faults lists operations that were skipped as invalid, for example because their totals are inconsistent with the
+	// Faults lists the operations that were skipped as invalid, for example because of totals that are inconsistent with the
 	// cursor. A fault indicates a bug in the leader. A stale operation is not a fault.
 	Faults []Fault
 	// Err is set if the command was malformed, in which case nothing was applied.
@@ -39,17 +40,17 @@ const (
 	StatusUnknownStream // ignored: the stream does not exist
 	StatusDuplicate     // a message with the same DedupKey is already stored
 	StatusTransaction   // the transaction's part is committed or prepared
-	StatusNotice        // the notice is recorded
+	StatusNotice        // the notice of a forwarding rule is recorded
 )
 
 // PublishResult is the outcome of a publish, and where the message was stored.
 type PublishResult struct {
 	Status        PublishStatus
-	Location                 // in the address's unfiltered topic
+	Location                 // in the address's unfiltered feed
 	FilteredFeeds []Location // one for each of StreamPublish.FilteredFeeds
 }
 
-// Location is the topic and position of a stored message. It is zero if the message was not stored.
+// Location is the feed and position of a stored message. The zero value means that the message was not stored.
 type Location struct {
 	Feed uint64
 	At   Position

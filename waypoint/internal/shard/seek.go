@@ -6,23 +6,26 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// A seek starts a new generation of a cursor. Its backlog is then every message after the target, whatever their
-// earlier outcomes, and its counters restart. The unsettled messages before the target are the generation's first
-// drops. Redelivered copies are an exception; see copies.go.
+// A seek moves a cursor to a target position and starts a new generation of the cursor. Every message after the target enters the
+// backlog, regardless of earlier outcomes, and the counters restart. The unsettled messages before the target are the first drops
+// of the new generation. Redelivered copies are an exception; see copies.go.
 //
-// A delivery is identified by its seq and its number of earlier attempts. A seek adds an attempt to every message that
-// may have been delivered. So every leader ignores an outcome from before the seek, and no router takes the message for
-// a duplicate.
+// A delivery is identified by seq and by the number of earlier attempts. A seek adds an attempt to every message that may have
+// been delivered. As a result, every leader ignores outcomes from before the seek, and no router mistakes the new delivery for a
+// duplicate.
+//
+// For example, a feed stores seqs 1 to 100, and a cursor has acknowledged up to 40 and delivered up to 50. A seek to 70 drops the
+// 30 messages from 41 to 70. A seek to 20 instead leaves a backlog of 80 messages, and adds an attempt to 21 through 50.
 
-// Seek moves a cursor to a position after which its topic stores every message.
+// Seek moves a cursor to a position. The cursor's feed must still store every message after that position.
 type Seek struct {
 	Sub       uint64
 	ID        uint64 // identifies the request, so that the leader recognizes a retry
 	To        Position
 	Delivered uint64 // no message after this seq has been delivered
 
-	// Adjusted means that the history does not have every message since the position that was requested. If it had
-	// dropped any since then, GapCause is why, and the cursor gets a gap of unknown size.
+	// Adjusted means that the history lacks some messages since the requested position. If the history dropped any of those
+	// messages, GapCause is the cause of the drops, and the cursor gets a gap of unknown size.
 	Adjusted bool
 	GapCause model.Cause
 }
@@ -31,17 +34,18 @@ func (x *Seek) proto() *pb.ShardSeek {
 	return &pb.ShardSeek{Sub: x.Sub, Id: x.ID, To: x.To.proto(), Delivered: x.Delivered, Adjusted: x.Adjusted, GapCause: uint32(x.GapCause)}
 }
 
-// seeks is what a cursor remembers of its seeks.
+// seeks holds a cursor's state about past seeks.
 type seeks struct {
 	count    uint64
 	lastID   uint64
-	lastHead uint64        // the seq of the topic's head at the last one
-	adjusted bool          // Seek.Adjusted of the last one
-	rewinds  interruptions // the attempts that they have added
+	lastHead uint64        // seq of the feed's head at the last seek
+	adjusted bool          // Seek.Adjusted of the last seek
+	rewinds  interruptions // the delivery attempts that seeks have added
 }
 
-// PositionAt returns the position of a topic just after seq, which must not precede the trimmed position. If a hole
-// follows seq, it returns a later position with no stored message in between. No command may be in flight.
+// PositionAt returns the position in a feed just after seq, which must not precede the trimmed position. If a hole follows seq,
+// the result is a later position with no stored message in between. The error is storage.ErrNotFound if the feed does not exist.
+// No command may be in flight.
 func (m *Machine) PositionAt(feed, seq uint64) (Position, error) {
 	t, ok := m.Feed(feed)
 	if !ok {
@@ -51,7 +55,7 @@ func (m *Machine) PositionAt(feed, seq uint64) (Position, error) {
 	case !found:
 		return t.Head, err
 	case seq < t.LastHole:
-		// A hole may lie between seq and the next message. The message's totals are then valid only just before it.
+		// A hole may lie between seq and the next message, so next.Before is known to be valid only directly before that message.
 		return Position{Seq: next.Seq - 1, Totals: next.Before}, err
 	default:
 		return Position{Seq: seq, Totals: next.Before}, err
@@ -74,9 +78,9 @@ func (m *Machine) Skipped(sub uint64, to Position) (sum Totals, ok bool) {
 func (c *cursor) skipped(to Position) ([]Range, bool) {
 	t := c.feed
 	if c.isHistory() && to.Totals.Messages > c.floor.Totals.Messages {
-		return nil, false // a history only inherits, and has no gap for what it would skip
+		return nil, false // A history seeks only to inherit older messages, and has no gap in which to report skipped messages.
 	}
-	// Every message after the target enters the backlog, so the topic must still store all of them.
+	// Every message after the target enters the backlog, so the feed must still store all of these messages.
 	if !t.head.follows(to) || !to.follows(t.trimmed) || to.Seq < t.contiguousAfter() {
 		return nil, false
 	}
@@ -110,7 +114,7 @@ func (ac *applyContext) seek(item int, x *Seek) {
 		return
 	}
 	ac.touch(c, dirtyCursor|dirtyProgress|dirtyGap)
-	ac.discardForkOf(c) // it may begin after the target
+	ac.discardForkOf(c) // the fork may begin after the target
 	if c.isHistory() {
 		// A history seeks in order to inherit older messages from related histories; see history.go.
 		ac.m.inheritCoverage(c)
@@ -125,7 +129,7 @@ func (ac *applyContext) seek(item int, x *Seek) {
 	c.progress = progress{floor: x.To, highWaterMark: max(c.highWaterMark, x.Delivered)}
 	c.start = Position{Seq: min(c.start.Seq, x.To.Seq), Totals: x.To.Totals}
 	c.settledTotals = x.To.Totals
-	// Each drop moves the start back by its size, which preserves acknowledged + dropped + backlog = received.
+	// Each drop moves c.start back by the dropped totals, which preserves acknowledged + dropped + backlog = received.
 	drop := func(r Range, cause model.Cause) {
 		c.dropped[cause] = c.dropped[cause].Add(r.Totals())
 		c.start.Totals = c.start.Totals.Sub(r.Totals())
@@ -136,8 +140,8 @@ func (ac *applyContext) seek(item int, x *Seek) {
 		ac.logDrop(c, r, model.CauseSeek)
 	}
 	if s := c.suspension; s.cause != 0 {
-		// A seek ends the suspension. The missed messages before the target keep the suspension's cause, and those
-		// after it enter the backlog.
+		// A seek ends the suspension. Messages that were dropped while suspended keep the suspension's cause if they precede the
+		// target, and enter the backlog otherwise.
 		if whileSuspended := c.droppedWhileSuspendedBefore(x.To, returned); whileSuspended.After != whileSuspended.Before {
 			drop(whileSuspended, s.cause)
 		}
@@ -152,7 +156,7 @@ func (ac *applyContext) seek(item int, x *Seek) {
 	c.seeks.lastHead = c.feed.head.Seq
 	c.seeks.adjusted = x.Adjusted
 	if x.GapCause != 0 && !c.isHistory() {
-		// The history has dropped some of the requested messages, and their number is unknown.
+		// The history has dropped an unknown number of the requested messages.
 		c.gap.version++
 		c.unknownGap = unknownGap{c.gap.version, x.GapCause}
 	}
@@ -163,13 +167,13 @@ func (ac *applyContext) seek(item int, x *Seek) {
 	ac.restartFailed(c)
 	c.feed.firstStart = min(c.feed.firstStart, c.start.Seq)
 	c.feed.updateHeaps(c)
-	// The age of the new backlog is unknown. A bound of 0 is safe, and the tracker corrects it with a read.
+	// The age of the new backlog is unknown. A bound of 0 is safe, and the ExpiryTracker corrects the bound with a read.
 	ac.m.Expiries.setOldestBound(c, 0)
 	ac.m.Expiries.frontMoved(c)
 }
 
-// restartFailed adds the seek's attempt to the messages with a count of their own, and clears their failures and
-// retry times.
+// restartFailed adds the seek's attempt to each message that has an individual delivery count in c.failed, and clears the
+// message's failures and retry time.
 func (ac *applyContext) restartFailed(c *cursor) {
 	ac.pruneFailed(c, 0, c.floor.Seq)
 	for f := range c.failed.from(0) {

@@ -9,15 +9,15 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Each view has its own topic, whose totals count only the matching messages. Limits, gaps and trimming therefore need no
-// knowledge of selectors or patterns, and a rarely matching subscription pins only its own messages. The leader evaluates
-// the selectors and names the matching topics in the command, so Apply never parses a message.
+// Each View has its own feed, whose totals count only the matching messages (see View for an example). Limits, gaps and trimming
+// therefore need no knowledge of selectors or patterns, and a subscription that rarely matches pins only the matching messages on
+// disk. The leader evaluates the selectors and lists the matching feeds in the command, so Apply never parses a message.
 //
-// A topic is only an index. A message has a record in every topic that it matches, because the topics are trimmed
-// independently. All of these records have the same seq and point to the same payload. They also share the tail of a large
-// message, which is reference counted and deleted with the last record.
+// A feed is only an index. A message has a record in every matching feed, because feeds are trimmed independently. All of these
+// records have the same seq and point to the same payload. The records also share the tail of a large message, which is reference
+// counted and deleted with the last record.
 
-// filtered reports whether the view is anything but all messages of one address.
+// filtered reports whether the view differs from the unfiltered view of a single address.
 func (v View) filtered() bool { return v != Unfiltered(v.Address) || model.IsPattern(v.Address) }
 
 // compare orders views by address, selector and subscription.
@@ -25,9 +25,9 @@ func (v View) compare(w View) int {
 	return cmp.Or(strings.Compare(v.Address, w.Address), strings.Compare(v.Selector, w.Selector), cmp.Compare(v.Sub, w.Sub))
 }
 
-// FilteredFeeds returns the topics, other than its unfiltered one, that may store a message to an address: those with a
-// selector on the address, and those whose pattern matches it. They are sorted by ID. compared is the number of segments
-// that the search has compared.
+// FilteredFeeds returns the feeds that may store a message published to address, except for the address's unfiltered feed. These
+// are the feeds with a selector on the address, and the feeds whose pattern matches the address. The list is sorted by ID.
+// compared is the number of address segments that the search compared.
 func (m *Machine) FilteredFeeds(address string) (list []Feed, compared int) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -37,7 +37,7 @@ func (m *Machine) FilteredFeeds(address string) (list []Feed, compared int) {
 		return true
 	})
 	slices.SortFunc(found, func(a, b *feed) int { return cmp.Compare(a.id, b.id) })
-	// A topic is found once for each element of its address list that matches.
+	// A feed whose address is a list is found once for each matching element, so remove the duplicates.
 	for _, t := range slices.Compact(found) {
 		if t.selects(address) {
 			list = append(list, t.describe())
@@ -51,7 +51,7 @@ func (t *feed) selects(address string) bool {
 	return t.view != Unfiltered(address) && model.Subscribes(t.view.Address, address)
 }
 
-// addFeed adds t to the topic indexes.
+// addFeed adds t to the Machine's indexes of feeds.
 func (m *Machine) addFeed(t *feed) {
 	m.feeds[t.view] = t
 	m.feedsByID[t.id] = t
@@ -79,8 +79,7 @@ func (m *Machine) removeFeed(t *feed) {
 	}
 }
 
-// isDuplicate reports whether any topic of the address has stored a message with key k for a subscription that still
-// exists.
+// isDuplicate reports whether any feed of the address has stored a message with key k for a subscription that still exists.
 func (m *Machine) isDuplicate(address string, k *DedupKey) bool {
 	found := m.feeds[Unfiltered(address)].isDuplicate(k)
 	m.filteredFeeds.Each(address, func(feeds []*feed) bool {
@@ -90,17 +89,17 @@ func (m *Machine) isDuplicate(address string, k *DedupKey) bool {
 	return found
 }
 
-// target is a topic that stores the current publish, and the window for a new dedup page in that topic, if any.
+// target is a feed that stores the current publish, and the window for a new dedup page in that feed, if any.
 type target struct {
 	feed *feed
 	page DedupWindow
 }
 
-// findTargets fills ac.targets with the address's unfiltered topic, followed by one entry for each of p.FilteredFeeds.
-// An entry has a nil topic if it does not store the message. It returns the number of entries that do.
+// findTargets fills ac.targets with the address's unfiltered feed, followed by an entry for each of p.FilteredFeeds. An entry's
+// feed is nil if that feed does not store the message. The result is the number of feeds that store the message.
 func (ac *applyContext) findTargets(p *StreamPublish) (n int) {
 	ac.targets = append(ac.targets[:0], target{})
-	// DecisionStoreSelected leaves out the unfiltered topic.
+	// DecisionStoreSelected excludes the unfiltered feed.
 	if own := ac.m.feeds[Unfiltered(p.Address)]; own != nil && p.Decision == DecisionStore {
 		ac.targets[0].feed = own
 		n++
@@ -108,13 +107,13 @@ func (ac *applyContext) findTargets(p *StreamPublish) (n int) {
 	if ac.targets[0].feed != nil && p.Key != nil {
 		ac.targets[0].page = p.Key.Page
 	}
-	last := uint64(0) // the IDs must increase, because a topic can store a seq only once
+	last := uint64(0) // the IDs must increase, because a feed can store a seq only once
 	for _, x := range p.FilteredFeeds {
 		k := target{feed: ac.m.feedsByID[x.Feed], page: x.Page}
 		if k.feed != nil && k.feed.id > last && k.feed.selects(p.Address) {
 			last = k.feed.id
 		} else {
-			// The topic has been deleted, or the entry is invalid. It keeps its slot, so that the results line up with
+			// The feed has been deleted, or the entry is invalid. The entry keeps its slot, so that the results line up with
 			// p.FilteredFeeds.
 			k.feed = nil
 		}
@@ -126,7 +125,7 @@ func (ac *applyContext) findTargets(p *StreamPublish) (n int) {
 	return n
 }
 
-// store appends a message to all of its topics, and returns false if none exists. parts is the message's tail.
+// store appends a message to all of its target feeds, and returns false if there is no such feed. parts is the message's tail.
 func (ac *applyContext) store(p *StreamPublish, parts partsRef) (out PublishResult, stored bool) {
 	n := ac.findTargets(p)
 	if n == 0 {
@@ -154,7 +153,7 @@ func (ac *applyContext) store(p *StreamPublish, parts partsRef) (out PublishResu
 	return out, true
 }
 
-// shareParts adds a reference to a tail. One without an entry in partRefs has exactly one so far.
+// shareParts adds a reference to a tail. A tail without an entry in Machine.partRefs has exactly one reference.
 func (ac *applyContext) shareParts(id uint64) { ac.m.partRefs[id] = max(ac.m.partRefs[id], 1) + 1 }
 
 // releaseParts drops a reference to a tail, and deletes the tail with the last reference.

@@ -6,8 +6,8 @@ import (
 	"github.com/tidwall/btree"
 )
 
-// seqMap is a map that is ordered by seq. The zero value is empty. An empty map takes one word, because a shard may have
-// 100,000 cursors, and most of them settle their messages in order.
+// seqMap is a map that is ordered by seq. The zero value is empty. An empty map takes only one word, which matters because a
+// shard may have 100,000 cursors. Most cursors settle messages in order, and so have empty maps.
 type seqMap[V any] struct {
 	tree *btree.Map[uint64, V] // nil while empty
 }
@@ -34,7 +34,7 @@ func (m *seqMap[V]) set(seq uint64, value V) {
 	m.tree.Load(seq, value) // like Set, but faster for a new highest key
 }
 
-// delete removes seq, if the map has it.
+// delete removes the entry for seq, if present.
 func (m *seqMap[V]) delete(seq uint64) {
 	if m.tree == nil {
 		return
@@ -68,7 +68,7 @@ func (m *seqMap[V]) atOrBefore(seq uint64) (value V, ok bool) {
 	return value, ok
 }
 
-// from iterates in order over the values whose key is at least seq. The map must not change meanwhile.
+// from iterates in order over the values whose key is at least seq. The map must not change during the iteration.
 func (m *seqMap[V]) from(seq uint64) iter.Seq[V] {
 	return func(yield func(V) bool) {
 		if m.tree == nil {
@@ -80,7 +80,7 @@ func (m *seqMap[V]) from(seq uint64) iter.Seq[V] {
 	}
 }
 
-// snapshot returns a copy in constant time; the two share their nodes until one changes. It counts as a write to m.
+// snapshot returns a copy-on-write copy of m in constant time. For locking, the call counts as a write to m.
 func (m *seqMap[V]) snapshot() seqMap[V] {
 	if m.tree == nil {
 		return seqMap[V]{}

@@ -9,44 +9,49 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// SourceTable records which messages the shard has taken from each source, which is a subscription of another cluster
-// that a rule forwards.
+// SourceTable deduplicates forwarded messages. It records which messages the shard has received from each source. A source is a
+// subscription in another cluster whose messages a forwarding rule sends to this cluster.
 //
-// A source repeats only the messages that were in flight, so the table needs only the checksums of the latest
-// (sources_checksums.go). An older message can come only from a lost connection, and its stamp shows that.
+// A source resends only the messages that were in flight, so the table needs only the checksums of the latest messages
+// (sources_checksums.go). An older message can only be a late arrival from a lost connection, and the message's model.Stamp shows
+// that.
 //
-// The DedupIndex would not do. It forgets by age, by count and under pressure from other publishers, but a source may
-// repeat a message after an outage of any length.
+// For example, a source with floor 100 sends messages 101 to 110, loses the connection after the shard has stored 105, and
+// resends all ten. The shard finds the checksums of 101 to 105, and stores only 106 to 110. A late copy of message 90, whose
+// checksum has been freed, is refused as stale.
+//
+// The DedupIndex cannot serve this purpose. It evicts entries by age, by count and under pressure from other publishers, whereas
+// a source may resend a message after an outage of any length.
 type SourceTable struct {
 	m        *Machine
 	byDigest map[model.Digest]*source
 	byID     map[uint64]*source
-	backlogs map[model.Digest]int // how many sources have each source.backlog, apart from the zero one
+	backlogs map[model.Digest]int // number of sources with each nonzero source.backlog
 
 	bytes account.Tally // estimated memory use
 }
 
-// sourceBytes is the estimated memory use of a source, apart from its checksums.
+// sourceBytes is the estimated memory use of a source, excluding checksums.
 const sourceBytes = 512
 
-// Origin is the origin of a forwarded message, with the user who is charged for its source.
+// Origin is the origin of a forwarded message, and the user who is charged for the source's memory.
 type Origin struct {
 	model.Origin
 	User string
 }
 
 type source struct {
-	id               uint64 // the seq of its first message or notice
+	id               uint64 // seq of the source's first message or notice
 	digest           model.Digest
-	backlog          model.Digest // model.Origin.Backlog; zero until its first notice
+	backlog          model.Digest // model.Origin.Backlog; zero until the first notice
 	user             string
 	generation       uint64
 	floor            uint64
 	link             uint64
 	pages            []*checksumPage // oldest first
-	pageBytes        int64           // its part of SourceTable.bytes
-	drops            model.Drops     // those that have been added to gaps
-	reportedPatterns []string        // the patterns of those gaps; see rememberedPatterns
+	pageBytes        int64           // the charge for pages in SourceTable.bytes
+	drops            model.Drops     // the drops that have already been added to gaps
+	reportedPatterns []string        // the patterns for which drops were reported; see rememberedPatterns
 	lastActive       int64
 	dirty            bool // in applyContext.sources
 }
@@ -76,32 +81,32 @@ func (t *SourceTable) countBacklog(s *source, n int) {
 	}
 }
 
-// SourceLookup is what a SourceTable knows about a forwarded message.
+// SourceLookup is the result of looking up a forwarded message in a SourceTable.
 type SourceLookup struct {
-	// IsStale means that the source is past the message. Either that comes late from a lost connection, or the source's
-	// disk was rolled back or cloned.
+	// IsStale means that the source has already advanced beyond the message. Either the message is a late arrival from a lost
+	// connection, or the source's disk was rolled back or cloned.
 	IsStale        bool
 	HasMessage     bool
-	HasPredecessor bool        // it need not wait for Stamp.After
-	Drops          model.Drops // those of its source that have been added to gaps
-	CatchesUp      bool        // storing it may add those to further gaps
-	Cursors        int         // how many gaps further drops can be added to, at most
-	Compared       int         // how many checksums the lookup has compared
+	HasPredecessor bool        // the message need not wait for Stamp.After
+	Drops          model.Drops // the source's drops that have already been added to gaps
+	CatchesUp      bool        // storing the message may add Drops to further gaps
+	Cursors        int         // upper bound on the gaps that new drops can be added to
+	Compared       int         // number of checksums that the lookup compared
 
 	source                   model.Digest
 	addsSource, addsChecksum bool
 }
 
-// isAheadOfOldest reports whether a message is not the oldest of its source.
+// isAheadOfOldest reports whether a message is newer than the oldest message in the source's backlog.
 func isAheadOfOldest(stamp *model.Stamp) bool { return stamp.Number > stamp.Floor+1 }
 
-// Find looks a forwarded message up.
+// Find looks up a forwarded message. The leader uses the result to decide whether to store the message.
 func (t *SourceTable) Find(o *model.Origin) SourceLookup {
 	t.m.mu.RLock()
 	defer t.m.mu.RUnlock()
 	s := t.byDigest[o.Source]
-	// The source's oldest message always passes, so a full table slows a known source down but never stops it. The next
-	// such message frees what it takes.
+	// The oldest message in the source's backlog needs no reservation, so a full table throttles a known source but never stops
+	// it. The memory of that message's checksum is freed once the source's floor has passed the message.
 	needsRoom := isAheadOfOldest(&o.Stamp)
 	found := SourceLookup{
 		HasPredecessor: o.After == 0, Cursors: len(t.m.cursors),
@@ -124,7 +129,7 @@ func (t *SourceTable) Find(o *model.Origin) SourceLookup {
 	return found
 }
 
-// hasStored reports whether a message is a duplicate. o may be nil.
+// hasStored reports whether a forwarded message is a duplicate. o may be nil.
 func (t *SourceTable) hasStored(o *Origin) bool {
 	if o == nil {
 		return false
@@ -133,13 +138,14 @@ func (t *SourceTable) hasStored(o *Origin) bool {
 	return s != nil && s.generation == o.Generation && s.hasChecksum(&o.Stamp, new(int))
 }
 
-// SourceGrowth is what the messages of one command add to a SourceTable. The zero value is nothing.
+// SourceGrowth is the memory that the messages of one command will add to a SourceTable. The zero value means no growth.
 type SourceGrowth struct {
 	bytes     account.Tally
-	checksums map[model.Digest]int // of each source that has reserved anything
+	checksums map[model.Digest]int // number of reserved checksums, for each source with a reservation
 }
 
-// Reserve adds a message to growth, unless that would take the user beyond its share of maxBytes.
+// Reserve adds a message's memory to growth. It returns false, and reserves nothing, if the user would exceed the user's share of
+// maxBytes (see fitsShare).
 func (t *SourceTable) Reserve(user string, growth *SourceGrowth, found *SourceLookup, maxBytes int64) bool {
 	t.m.mu.RLock()
 	defer t.m.mu.RUnlock()
@@ -149,7 +155,7 @@ func (t *SourceTable) Reserve(user string, growth *SourceGrowth, found *SourceLo
 		bytes = sourceBytes + checksumPageBytes
 	}
 	if found.addsChecksum {
-		// Pages are charged whole, and a source's first checksum in the command may begin one.
+		// Pages are charged in full, and a source's first checksum in the command may start a new page.
 		if checksums%checksumsPerPage == 0 {
 			bytes += checksumPageBytes
 		}
@@ -166,10 +172,12 @@ func (t *SourceTable) Reserve(user string, growth *SourceGrowth, found *SourceLo
 	return true
 }
 
-// fitsShare reports whether a user may add amount to the table.
+// fitsShare reports whether a user may add amount bytes to the table.
 //
-// Under the rule of package account, two users could take everything, and here they would keep it for months. So in the
-// last tenth a user may hold only an eighth of what remains free. Each further user then leaves most of it to the others.
+// The usual rule (account.Claim.Check) opens the last tenth of a bound to any user who holds at most half of the bound. Two users
+// could then fill the table, and sources stay in the table for months. So once less than a tenth of maxBytes is free, a user may
+// hold only an eighth of the free space, which leaves most of that space to other users. For example, if maxBytes is 8 MiB, this
+// stricter rule applies below 819 KiB. If 400 KiB would remain free, the user may hold 50 KiB in total.
 func fitsShare(stored, growth *account.Tally, user string, amount, maxBytes int64) bool {
 	if amount == 0 {
 		return true
@@ -181,8 +189,8 @@ func fitsShare(stored, growth *account.Tally, user string, amount, maxBytes int6
 	return stored.Held(user)+growth.Held(user)+amount <= free/8
 }
 
-// Idle returns the sorted IDs of the sources that have stored nothing since a time, unless the table is within
-// maxBytes.
+// Idle returns the sorted IDs of the sources that have had no message or notice since the given time, in elapsed milliseconds. It
+// returns nil if the table uses at most maxBytes.
 func (t *SourceTable) Idle(since, maxBytes int64) (ids []uint64) {
 	t.m.mu.RLock()
 	defer t.m.mu.RUnlock()
@@ -212,7 +220,7 @@ func (ac *applyContext) recordOrigin(o *Origin, isStored bool) {
 		s.generation = o.Generation
 		s.floor = 0
 		s.link = 0
-		// A seek or a recovery may have lowered the totals.
+		// A seek or a recovery at the source may have lowered the drop totals.
 		s.drops.Own = min(s.drops.Own, o.Drops.Own)
 		s.drops.Upstream = min(s.drops.Upstream, o.Drops.Upstream)
 	}

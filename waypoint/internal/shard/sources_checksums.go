@@ -8,37 +8,43 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// A source whose disk is rolled back or cloned gives old numbers to new messages. So a message is a duplicate only if
-// the shard also has its checksum.
+// A source whose disk is rolled back or cloned reuses old numbers for new messages. A message therefore counts as a duplicate
+// only if the shard also has the message's checksum.
 //
-// The source's floor frees the checksums. But a delayed message keeps the floor down while millions of others pass, so
-// their number is bounded too. To forget one too early can cause duplicates, but no loss.
+// Checksums are freed when the source's floor passes them. But a delayed message holds the floor back while millions of later
+// messages are forwarded, so the number of checksums is also bounded. Evicting a checksum too early can cause a duplicate, but
+// never a loss.
+//
+// For example, a source with 1,000 unsettled messages may keep 4,096 + 2 × 1,000 = 6,096 checksums. That rounds up to 96 pages,
+// or 54 KiB.
 
 const (
 	checksumsPerPage  = 64
 	checksumPageBytes = 8*checksumsPerPage + 64 // estimated memory use
 
-	// A source gets spareChecksums, and twice its model.Stamp.Unsettled, up to maxChecksums.
+	// A source may keep spareChecksums plus twice model.Stamp.Unsettled checksums, up to maxChecksums.
 	spareChecksums = 4 << 10
 	maxChecksums   = 128 << 10
 
-	// notStored is a bit beyond any checksum. It marks a message that no subscription has selected. The next message may
-	// follow that one. But it has no duplicates, because its router may have released it.
+	// notStored is a flag bit above the range of checksums. It marks a message that no subscription selected. Such a message
+	// counts as the predecessor of the next message. But a resend is not treated as a duplicate, because the router may have
+	// released the first attempt.
 	notStored = model.MaxStampValue << 1
 )
 
 // numberRange is an inclusive range of model.Stamp.Number.
 type numberRange struct{ first, last uint64 }
 
-// checksumPage has the checksums of messages that have come from one source in a row.
+// checksumPage holds the checksums of messages that arrived consecutively from one source.
 type checksumPage struct {
-	id        uint64      // the seq of the first of them
-	numbers   numberRange // includes all their numbers
+	id        uint64      // seq of the page's first message
+	numbers   numberRange // covers the numbers of all messages in the page
 	checksums []uint64
 	dirty     bool
 }
 
-// hasChecksum reports whether this very message is among the latest that were stored. It adds its work to compared.
+// hasChecksum reports whether the stamped message is among the source's recently stored messages. It adds the number of
+// comparisons to compared.
 func (s *source) hasChecksum(stamp *model.Stamp, compared *int) bool {
 	return slices.ContainsFunc(s.pages, func(p *checksumPage) bool {
 		if stamp.Number < p.numbers.first || stamp.Number > p.numbers.last {
@@ -49,7 +55,8 @@ func (s *source) hasChecksum(stamp *model.Stamp, compared *int) bool {
 	})
 }
 
-// hasPredecessor reports whether the message that this one follows has been published. It adds its work to compared.
+// hasPredecessor reports whether the message that stamp.After identifies has been published. It adds the number of comparisons to
+// compared.
 func (s *source) hasPredecessor(stamp *model.Stamp, compared *int) bool {
 	for _, p := range slices.Backward(s.pages) {
 		*compared += len(p.checksums)
@@ -62,18 +69,20 @@ func (s *source) hasPredecessor(stamp *model.Stamp, compared *int) bool {
 	return false
 }
 
-// hasAllPages reports whether a new page must replace the oldest.
+// hasAllPages reports whether the source has reached its limit of pages, so that a new page must replace the oldest page.
 func (s *source) hasAllPages(stamp *model.Stamp) bool {
 	allowed := uint64(spareChecksums)
-	// The oldest message reserves nothing, so it must not add a page that later messages could keep without reserving either.
+	// The oldest message in the source's backlog reserves no memory (see SourceTable.Find), so for that message the limit is only
+	// spareChecksums. With the higher limit, the message could add a page that later messages would then keep, also without a
+	// reservation.
 	if isAheadOfOldest(stamp) {
 		allowed = min(spareChecksums+2*stamp.Unsettled, maxChecksums)
 	}
 	return uint64(len(s.pages))*checksumsPerPage >= allowed
 }
 
-// chargePages updates the charge for the pages of a source. Its oldest message is never refused, and so must never raise
-// the charge. The page that only this message needs is therefore always paid for, whether or not it exists.
+// chargePages updates the memory that is charged for a source's pages. The source's oldest message is never refused, and so must
+// never raise the charge. One page for that message is therefore always charged, whether or not the page exists.
 func (t *SourceTable) chargePages(s *source) {
 	bytes := int64(checksumPageBytes)
 	for _, p := range s.pages {
@@ -81,7 +90,9 @@ func (t *SourceTable) chargePages(s *source) {
 			bytes += checksumPageBytes
 		}
 	}
-	bytes = max(bytes, int64(len(s.pages))*checksumPageBytes) // the oldest may have been tried often before it became that
+	// The pages that only the oldest message needs can be several, if that message was retried often before it became the oldest.
+	// Never charge for fewer pages than exist.
+	bytes = max(bytes, int64(len(s.pages))*checksumPageBytes)
 	t.bytes.Add(s.user, bytes-s.pageBytes)
 	s.pageBytes = bytes
 }
@@ -100,10 +111,11 @@ func (ac *applyContext) addChecksum(s *source, stamp *model.Stamp, isStored bool
 	}
 	if len(s.pages) == 0 || len(s.pages[len(s.pages)-1].checksums) == checksumsPerPage {
 		if oldest := max(s.floor, stamp.Floor) + 1; stamp.Number <= oldest {
-			// The oldest message has paid for one page, so its attempts must not fill one after another.
+			// Only one page is charged for the oldest message, so retries of that message must not accumulate pages.
 			ac.deleteChecksums(s, func(p *checksumPage) bool { return p.numbers.last <= oldest })
 		}
-		// Only one page goes. After a crash a source has few unsettled messages, but has yet to repeat the earlier ones.
+		// Evict only one page, even if the source is far above its limit. After a crash, a source reports few unsettled messages,
+		// but has yet to resend the messages that were unsettled before the crash.
 		if s.hasAllPages(stamp) {
 			oldest := s.pages[0]
 			ac.deleteChecksums(s, func(p *checksumPage) bool { return p == oldest })
@@ -118,7 +130,6 @@ func (ac *applyContext) addChecksum(s *source, stamp *model.Stamp, isStored bool
 
 func everyPage(*checksumPage) bool { return true }
 
-// deleteChecksums deletes the pages that match.
 func (ac *applyContext) deleteChecksums(s *source, matches func(*checksumPage) bool) {
 	s.pages = slices.DeleteFunc(s.pages, func(p *checksumPage) bool {
 		if !matches(p) {
@@ -128,11 +139,11 @@ func (ac *applyContext) deleteChecksums(s *source, matches func(*checksumPage) b
 		return true
 	})
 	if len(s.pages) < cap(s.pages)/4 {
-		s.pages = append([]*checksumPage(nil), s.pages...) // no one is charged for the capacity
+		s.pages = append([]*checksumPage(nil), s.pages...) // free the unused capacity, which is not charged to any user
 	}
 }
 
-// writeChecksums deletes the pages that the floor has passed, charges the others, and writes the dirty ones.
+// writeChecksums deletes the pages at or below the source's floor, updates the charge, and writes the dirty pages.
 func (ac *applyContext) writeChecksums(s *source) {
 	ac.deleteChecksums(s, func(p *checksumPage) bool { return p.numbers.last <= s.floor })
 	ac.m.Sources.chargePages(s)

@@ -2,11 +2,14 @@ package shard
 
 import "math"
 
-// spans is a set of disjoint, non-empty ranges in one topic: a cursor's settled ranges, or the topic's holes. Adjacent
-// ranges are merged, so there is a message before each range that is in none. A cursor therefore has no more ranges than
-// unsettled messages, and a topic no more holes than stored messages.
+// spans is a set of disjoint, non-empty ranges in one feed, such as a cursor's settled ranges or the feed's holes. Adjacent
+// ranges are merged, so each range is preceded by a message that is in no range. A cursor therefore has no more ranges than
+// unsettled messages, and a feed has no more holes than stored messages.
+//
+// For example, a cursor with floor 10 that has settled 12, 13 and 15 has the ranges 12-13 and 15. Settling 14 merges both into
+// 12-15.
 type spans struct {
-	seqMap[Range]        // by From
+	seqMap[Range]        // keyed by Range.From
 	totals        Totals // the sum over the ranges
 }
 
@@ -25,8 +28,9 @@ func (s *spans) contains(seq uint64) bool {
 	return ok && r.Through >= seq
 }
 
-// subtract appends to buf, in order, the non-empty parts of r that are not in s. If r's totals are inconsistent with s,
-// it returns buf unchanged and false. p.follows(q) tests that: p is at or after q, and their totals fit their seqs.
+// subtract appends to buf, in order, the non-empty parts of r that are not in s. If r's totals are inconsistent with s, subtract
+// returns buf unchanged and false. The consistency check is p.follows(q), which holds if p is at or after q and the totals of
+// both positions fit the seqs.
 func (s *spans) subtract(r Range, buf []Range) ([]Range, bool) {
 	if !r.end().follows(r.begin()) {
 		return buf, false
@@ -34,13 +38,13 @@ func (s *spans) subtract(r Range, buf []Range) ([]Range, bool) {
 	if s.len() == 0 {
 		return appendPiece(buf, r), true // the usual case: everything is settled in order
 	}
-	// Walk the spans that overlap r, and cut r from the front. Every bound of a span is checked against r with follows,
+	// Walk the spans that overlap r, and shorten r from the front. Every bound of a span is checked against r with follows,
 	// because a piece with wrong totals would corrupt the counters permanently.
 	start := len(buf)
 	first := r.From
 	if previous, ok := s.atOrBefore(r.From); ok {
 		if previous.Through >= r.From {
-			// r starts inside this span, so the walk must include it.
+			// r starts inside this span, so the walk must include the span.
 			first = previous.From
 		} else if !r.begin().follows(previous.end()) {
 			return buf, false
@@ -48,7 +52,7 @@ func (s *spans) subtract(r Range, buf []Range) ([]Range, bool) {
 	}
 	for e := range s.from(first) {
 		if e.From > r.Through {
-			// This span and all later ones lie beyond r.
+			// This span and all later spans lie beyond r.
 			if !e.begin().follows(r.end()) {
 				return buf[:start], false
 			}
@@ -79,7 +83,7 @@ func (s *spans) subtract(r Range, buf []Range) ([]Range, bool) {
 	return appendPiece(buf, r), true
 }
 
-// appendPiece appends r unless it is empty.
+// appendPiece appends r to buf unless r is empty.
 func appendPiece(buf []Range, r Range) []Range {
 	if r.After == r.Before {
 		return buf

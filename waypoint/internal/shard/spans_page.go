@@ -5,23 +5,23 @@ import (
 	"slices"
 )
 
-// spanPageSeqs is the number of seqs that one record of ranges or holes covers. A range is stored in the page of its From.
-// This is part of the storage format.
+// spanPageSeqs is the number of seqs that one record of ranges or holes covers. A range is stored in the page that contains
+// Range.From: the range 65-200 is in the page for seqs 60 to 89. The value is part of the storage format.
 //
-// A consumer that passes waiting messages adds a range with each acknowledgement, and later a hole. A key for each would
-// cost more than the delivery does, in the memtable and in every compaction. A page takes about 100 bytes, so
-// rewriting it for a single acknowledgement is still cheap.
+// A consumer that skips waiting messages adds a range with each acknowledgement, and later a hole. A separate key for each range
+// would cost more than the delivery itself, in the memtable and in every compaction. A page takes about 100 bytes, so rewriting
+// the page for a single acknowledgement is still cheap.
 const spanPageSeqs = 30
 
 // spanPage identifies a page of a set of spans.
 type spanPage struct {
 	spans *spans
 	kind  keyKind
-	owner uint64 // the first number of the key
-	first uint64 // the second; the lowest seq of the page
+	owner uint64 // the first number of the key: a subscription ID or a feed ID
+	first uint64 // the second number of the key: the lowest seq of the page
 }
 
-// restore adds the ranges of a page, and returns the last one.
+// restore adds the ranges of a stored page, and returns the page's last range.
 func (s *spans) restore(first uint64, value []byte) (Range, error) {
 	record := spanRecord{first: first}
 	if err := record.decode(value); err != nil {
@@ -39,7 +39,7 @@ type spanWriter struct {
 	*spans
 	ac    *applyContext
 	kind  keyKind
-	owner uint64 // the first number of the keys
+	owner uint64 // the first number of the keys; see spanPage.owner
 }
 
 func (ac *applyContext) rangesOf(c *cursor) spanWriter {
@@ -50,13 +50,13 @@ func (ac *applyContext) holesOf(t *feed) spanWriter {
 	return spanWriter{&t.holes, ac, keyHole, t.id}
 }
 
-// add inserts a range that subtract returned. It returns the range merged with its neighbors.
+// add inserts r, which must be a result of subtract, and returns r merged with any adjacent ranges.
 func (w spanWriter) add(r Range) Range {
 	w.totals = w.totals.Add(r.Totals())
 	previous, hasPrevious := w.atOrBefore(r.From)
 	next, hasNext := w.atOrAfter(r.From)
 	if hasPrevious && previous.After.Messages == r.Before.Messages {
-		// The merged range overwrites the previous one.
+		// The merged range has the same key as the previous range, and replaces that range.
 		r.From = previous.From
 		r.Before = previous.Before
 	} else {
@@ -72,7 +72,8 @@ func (w spanWriter) add(r Range) Range {
 	return r
 }
 
-// absorb removes the first range if no message lies between pos and it. It returns the end of that range, or else pos.
+// absorb removes the first range if no message lies between pos and that range. It returns the end of the removed range, or pos
+// if no range was removed.
 func (w spanWriter) absorb(pos Position) Position {
 	first, ok := w.atOrAfter(0)
 	if !ok || first.Before.Messages != pos.Totals.Messages {
@@ -90,7 +91,7 @@ func (w spanWriter) remove(from uint64) {
 }
 
 func (w spanWriter) clear() {
-	// A set that this command has emptied has only dirty pages, and those are deleted at the end of the command.
+	// If the current command has emptied the set, all remaining pages are dirty, and writeSpanPages deletes them.
 	if w.len() == 0 {
 		return
 	}

@@ -6,8 +6,8 @@ type publishStream struct {
 	owner      streamOwner
 	last       uint64
 	lastActive int64
-	fence      uint64    // its transactions up to this number can no longer be decided
-	refused    []Refused // not yet acknowledged, in order of number
+	fence      uint64    // transactions up to this number can no longer commit
+	refused    []Refused // refusals that the router has not acknowledged, sorted by number
 	uploads    partsList
 	dirty      bool
 }

@@ -2,12 +2,12 @@ package shard
 
 import "github.com/posthouse/posthouse/router/common/model"
 
-// WithLastValue returns the sorted IDs of the subscriptions that have last-value. It scans all cursors.
+// WithLastValue returns the sorted IDs of the subscriptions that have the limit last-value turned on. It scans all cursors.
 func (m *Machine) WithLastValue() []uint64 {
 	return m.subsWhere(func(c *cursor) bool { return c.limits.LastValue == model.On })
 }
 
-// IsSuperseded reports whether FlagSuperseded has named a message that is still in the backlog.
+// IsSuperseded reports whether a message is still in the backlog and has been flagged by a FlagSuperseded operation.
 func (m *Machine) IsSuperseded(sub, seq uint64) bool { return m.failedMessage(sub, seq).superseded }
 
 func (ac *applyContext) flagSuperseded(x *FlagSuperseded) {

@@ -7,15 +7,18 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// suspension is a position after which a cursor receives nothing. Later messages count as dropped for the cause.
-// A suspended cursor adds no cost to a publish. When it resumes, everything that it missed is dropped as one range.
+// suspension is a position after which a cursor receives no messages. Later messages count as dropped with the suspension's
+// cause. A suspended cursor adds no cost to a publish, because these drops are settled as a single range when the cursor resumes.
+//
+// For example, if a cursor is suspended at seq 100 and resumes when the head is 5,000, resumeCursor drops 101 to 5,000 in one
+// step.
 type suspension struct {
 	at    Position
 	cause model.Cause // 0 if the cursor is not suspended
 	time  int64
 
-	logged    Position // the drop log has the missed messages up to here
-	elsewhere Totals   // the messages after at that were only for other subscriptions
+	logged    Position // drops while suspended are in the drop log up to here
+	elsewhere Totals   // messages since the suspension that were only for other subscriptions
 }
 
 // end returns the last position that the cursor has received.
@@ -26,13 +29,15 @@ func (c *cursor) end() Position {
 	return c.feed.head
 }
 
-// droppedWhileSuspended returns the totals of the messages for c after the suspension.
+// droppedWhileSuspended returns the totals of the messages that were published for c after the suspension.
 func (c *cursor) droppedWhileSuspended() Totals {
 	return c.feed.head.Totals.Sub(c.end().Totals).Sub(c.suspension.elsewhere)
 }
 
-// droppedWhileSuspendedBefore returns the range from the suspension to a position, with the totals of only the messages for c. later is
-// what the drop log had after the position. If some of that was folded, messages for other subscriptions may count too.
+// droppedWhileSuspendedBefore returns the range from the suspension to pos, with totals that count only the messages for c and
+// not the messages for other subscriptions. The caller passes in later the totals of the logged drops after pos, which are
+// subtracted from droppedWhileSuspended. If some of the drops after pos were folded, later is too low, and the result may also
+// count messages for other subscriptions.
 func (c *cursor) droppedWhileSuspendedBefore(pos Position, later Totals) Range {
 	at := c.suspension.at
 	if pos.Totals.Messages <= at.Totals.Messages {
@@ -47,7 +52,7 @@ func (c *cursor) droppedWhileSuspendedBefore(pos Position, later Totals) Range {
 	return own
 }
 
-// needsNothing reports whether the cursor is suspended and has no backlog. Its floor then does not hold back trimming.
+// needsNothing reports whether the cursor is suspended and has no backlog. The floor of such a cursor does not prevent trimming.
 func (c *cursor) needsNothing() bool { return c.suspension.cause != 0 && c.backlog() == (Totals{}) }
 
 // clip removes the part of r that follows the suspension, and reports whether anything remains.
@@ -59,8 +64,8 @@ func (c *cursor) clip(r *Range) bool {
 	case r.From > end.Seq:
 		return false
 	}
-	// A range that ends with the last received message is extended to the suspension. The floor of an empty backlog
-	// must be exactly there.
+	// A range that ends with the last received message is extended to the suspension, because the floor of an empty backlog must
+	// be exactly at the suspension.
 	if r.Through > end.Seq || r.After == end.Totals {
 		r.Through = end.Seq
 		r.After = end.Totals
@@ -98,7 +103,8 @@ func (ac *applyContext) suspendCursor(item int, x *SuspendCursor) {
 		x.At.Seq = head.Seq
 	}
 	inBounds := head.follows(x.At) && x.At.follows(last)
-	// The position may lie among the messages of this command, so the leader may have projected it; see evict.
+	// The position may lie among the messages of this command. In that case the leader projected the position instead of reading
+	// it, so verify the projection; see evict.
 	if x.Cause == 0 || !inBounds || !ac.matchesProjection(c.feed, x.At.Seq, x.At.Totals) {
 		ac.fault("SuspendCursor", item, x.Sub, "invalid cause or position")
 		return
@@ -113,7 +119,8 @@ func (ac *applyContext) suspendCursor(item int, x *SuspendCursor) {
 	ac.m.Expiries.frontMoved(c)
 }
 
-// excludeFromDroppedWhileSuspended records that a suspended cursor has not missed the messages in r, which were for other subscriptions.
+// excludeFromDroppedWhileSuspended records that the messages in r were only for other subscriptions, and so do not count as drops
+// of the suspended cursor.
 func (ac *applyContext) excludeFromDroppedWhileSuspended(c *cursor, r Range) {
 	s := &c.suspension
 	r = c.afterSuspension(r)
@@ -127,14 +134,15 @@ func (ac *applyContext) excludeFromDroppedWhileSuspended(c *cursor, r Range) {
 	ac.touch(c, dirtyLoss)
 }
 
-// resumeCursor ends a suspension, and drops the missed messages with the suspension's cause.
+// resumeCursor ends a suspension, and drops the messages that arrived during the suspension, with the suspension's cause.
 func (ac *applyContext) resumeCursor(sub uint64) {
 	c := ac.m.cursors[sub]
 	if c == nil || c.suspension.cause == 0 {
 		return
 	}
 	ac.logDroppedWhileSuspended(c, c.feed.head)
-	// since bounds the age of the backlog after the resume. Without a backlog, only future messages will be in it.
+	// since is a lower bound on the time of the oldest message in the resumed backlog. An empty backlog will contain only future
+	// messages.
 	since := ac.m.time
 	if !c.needsNothing() {
 		since = ac.m.Expiries.oldestBound(c)
@@ -143,7 +151,8 @@ func (ac *applyContext) resumeCursor(sub uint64) {
 	c.suspension = suspension{}
 	ac.touch(c, dirtyLoss)
 	if sinceSuspension := between(s.at, c.feed.head); sinceSuspension.After != sinceSuspension.Before {
-		// The counters and the gap need only the sizes of the two parts, not where each message lies.
+		// The range mixes dropped messages with messages for other subscriptions. The counters and the gap need only the size of
+		// each part, not where each message lies.
 		dropped := sinceSuspension
 		dropped.Before = dropped.Before.Add(s.elsewhere)
 		if dropped.After != dropped.Before {
@@ -157,10 +166,10 @@ func (ac *applyContext) resumeCursor(sub uint64) {
 	ac.m.Expiries.setOldestBound(c, since)
 }
 
-// recordFirstLimitDrop records the time of the cursor's first loss to a limit.
+// recordFirstLimitDrop records the time of the cursor's first limit drop.
 func (c *cursor) recordFirstLimitDrop(time int64) {
 	if c.limitDropsSince == 0 {
-		// Zero means that there was no loss.
+		// Zero is reserved to mean that there has been no limit drop.
 		c.limitDropsSince = max(time, 1)
 		c.dirty |= dirtyLoss
 	}

@@ -1,22 +1,26 @@
 package shard
 
-// Sweep is a search, in steps, for the stored messages of a topic that no cursor needs or keeps. It goes from the front of the
-// topic to a given seq. Commands may be applied between the calls that advance it.
+// Sweep is an incremental search for the messages of a feed that can be deleted, because no cursor needs them or keeps them
+// recoverable. The search runs from the front of the feed to a given seq. Commands may be applied between the calls to
+// Machine.Unneeded that advance the sweep.
+//
+// For example, if one cursor has settled 1-10 and 15-20, and the only other cursor has settled 1-17, the sweep finds 1-10 and
+// 15-17.
 type Sweep struct {
 	Feed    uint64
-	Through uint64 // the sweep ends here; its last range may extend further
+	Through uint64 // the sweep ends here, but the last range may extend further
 	Done    bool
-	// OnlyCopies makes it find only redelivered copies, and continue to the head of the topic.
+	// OnlyCopies restricts the sweep to redelivered copies, and makes the sweep continue to the head of the feed.
 	OnlyCopies bool
 
 	at Position // the messages up to here have been examined
 }
 
-// Unneeded advances a sweep, and appends the ranges that it finds to found, in order. It returns the number of steps that
-// it took, which is about maxSteps unless the sweep is done.
+// Unneeded advances a sweep, and appends the deletable ranges to found, in order. steps is the number of steps taken, which is
+// about maxSteps unless the sweep is done.
 //
-// A step is one lookup in the holes or in a cursor. Each range takes at least one. A range above the lowest floor takes
-// one more for each cursor, as its Trim does in Apply, so maxSteps also bounds the cost of deleting the ranges.
+// A step is one lookup in the holes or in a cursor. Each range takes at least one step. A range above the lowest floor takes an
+// extra step for each cursor, as does applying the range's Trim, so maxSteps also bounds the cost of deleting the ranges.
 func (m *Machine) Unneeded(s *Sweep, maxSteps int, found []Range) (_ []Range, steps int) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -26,7 +30,7 @@ func (m *Machine) Unneeded(s *Sweep, maxSteps int, found []Range) (_ []Range, st
 		return found, 0
 	}
 	if s.at.Seq <= t.trimmed.Seq {
-		// The sweep is new, or a Trim has overtaken it since the last call.
+		// The sweep is new, or a Trim has overtaken the sweep since the last call.
 		s.at = t.trimmed
 	}
 	for steps < maxSteps {
@@ -54,7 +58,7 @@ func (m *Machine) Unneeded(s *Sweep, maxSteps int, found []Range) (_ []Range, st
 	return found, steps
 }
 
-// storedAfter returns the first range after pos that has no hole, up to the next hole or the head.
+// storedAfter returns the first contiguous range of stored messages after pos. The range ends at the next hole or at the head.
 func (t *feed) storedAfter(pos Position) Range {
 	hole, ok := t.holes.next(pos.Seq + 1)
 	if ok && hole.Before.Messages <= pos.Totals.Messages {
@@ -68,18 +72,18 @@ func (t *feed) storedAfter(pos Position) Range {
 	return between(pos, t.head)
 }
 
-// firstUnneeded narrows r to a range that every cursor has settled, and before which r has only needed messages. The
-// result may be empty. The search continues at its end, which is after the start of r.
+// firstUnneeded narrows r to a range that every cursor has settled. Each message of r before the result is needed by some cursor.
+// The result may be empty. The search continues at the end of the result, which is after the start of r.
 func (t *feed) firstUnneeded(r Range) (_ Range, lookups int) {
 	if floor := t.floor(); r.From <= floor.Seq {
-		// This is the case for messages that are settled in order. It does not visit the cursors.
+		// Fast path for messages that are settled in order, which does not visit the cursors.
 		return r.intersect(between(r.begin(), floor)), 0
 	}
 	for _, c := range t.cursors {
 		lookups++
 		settled := c.nextSettled(r.begin())
 		if settled.From > r.Through {
-			// The cursor needs everything up to there, which may skip many holes.
+			// The cursor needs every message before its next settled range. Continuing there may skip many holes.
 			return between(settled.begin(), settled.begin()), lookups
 		}
 		r = r.intersect(settled)
@@ -87,8 +91,8 @@ func (t *feed) firstUnneeded(r Range) (_ Range, lookups int) {
 	return r, lookups
 }
 
-// beforeRecoverable narrows r to the part before its first kept message. If r starts with one, the result is an empty range at the
-// end of that message's run.
+// beforeRecoverable narrows r to the part before the first recoverable message. If r starts with a recoverable message, the
+// result is an empty range at the end of that message's drop extent.
 func (t *feed) beforeRecoverable(r Range) (_ Range, lookups int) {
 	if r.After == r.Before {
 		return r, 0
@@ -97,7 +101,7 @@ func (t *feed) beforeRecoverable(r Range) (_ Range, lookups int) {
 		lookups++
 		switch recoverable, ok := c.nextRecoverable(r.From); {
 		case !ok || recoverable.Before.Messages >= r.After.Messages:
-			// The cursor keeps nothing of r.
+			// r contains none of this cursor's recoverable messages.
 		case recoverable.From <= r.From, recoverable.Before.Messages <= r.Before.Messages:
 			return between(recoverable.end(), recoverable.end()), lookups
 		default:
@@ -107,8 +111,8 @@ func (t *feed) beforeRecoverable(r Range) (_ Range, lookups int) {
 	return r, lookups
 }
 
-// nextSettled returns the first range that c has settled and that ends after pos. If there is none, it returns an empty
-// range at the topic's head.
+// nextSettled returns the first range that c has settled and that ends after pos. If there is none, the result is an empty range
+// at the feed's head. The messages after a suspension count as settled.
 func (c *cursor) nextSettled(pos Position) Range {
 	if pos.Seq < c.floor.Seq {
 		return between(pos, c.floor)
@@ -116,5 +120,5 @@ func (c *cursor) nextSettled(pos Position) Range {
 	if r, ok := c.ranges.next(pos.Seq + 1); ok {
 		return r
 	}
-	return between(c.end(), c.feed.head) // what a suspended cursor has missed
+	return between(c.end(), c.feed.head) // empty unless the cursor is suspended
 }

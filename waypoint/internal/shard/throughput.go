@@ -2,9 +2,9 @@ package shard
 
 import "github.com/posthouse/posthouse/router/common/model"
 
-// Throughput holds a subscription's cumulative counters. In is what it has received. Out is what has been acknowledged,
-// rejected, dead-lettered, expired, requeued or superseded; it excludes drops by a limit or an operator. Through is the seq of the
-// floor: while it does not move, the oldest message stays the same.
+// Throughput holds a subscription's cumulative counters. In counts the messages received. Out counts the messages that were
+// acknowledged, rejected, dead-lettered, expired, requeued or superseded, but not drops by a limit or an operator. Through is the
+// seq of the floor: while Through is unchanged, so is the oldest message in the backlog.
 type Throughput struct {
 	In, Out Totals
 	Through uint64
@@ -25,7 +25,7 @@ func (m *Machine) EachThroughput(subs []uint64, fn func(sub uint64, tp Throughpu
 	m.eachCursor(subs, func(c *cursor) { fn(c.sub, c.throughput()) })
 }
 
-// EachBacklog is like EachThroughput, for the size of each backlog.
+// EachBacklog is like EachThroughput, but passes the size of each backlog to fn.
 func (m *Machine) EachBacklog(subs []uint64, fn func(sub uint64, backlog Totals)) {
 	m.eachCursor(subs, func(c *cursor) { fn(c.sub, c.backlog()) })
 }

@@ -2,15 +2,15 @@ package shard
 
 import "fmt"
 
-// Overhead is the number of bytes that a message counts in addition to its length, roughly the size of its key and
-// record. Stored totals depend on it, so it must never change.
+// Overhead is the number of bytes that are counted for a message in addition to the message's length. It is roughly the size of
+// the key and the record. The value must never change, because stored totals include it.
 const Overhead = 64
 
-// MessageBytes returns what a message of the given length counts toward totals and limits.
+// MessageBytes returns the bytes that a message of the given length counts toward totals and limits.
 func MessageBytes(payload int) uint64 { return uint64(payload) + Overhead }
 
-// Totals counts messages and their MessageBytes. A topic's totals only grow, so the size of the range between two
-// positions is the difference of their totals.
+// Totals counts messages and their MessageBytes. A feed's totals only grow, so the size of the range between two positions is the
+// difference between the totals at these positions.
 type Totals struct {
 	Messages uint64
 	Bytes    uint64

@@ -1,13 +1,13 @@
 package shard
 
-// The approximate heap bytes of one entry, with its share of B-tree nodes that are half full.
+// The approximate heap bytes per entry, including the entry's share of B-tree nodes that are half full.
 const (
 	spanBytes       = 128
 	failedBytes     = 112
 	dropExtentBytes = 160
 )
 
-// DropExtentMemory is the approximate heap bytes that a run of a drop log costs, with the hole that may follow it.
+// DropExtentMemory is the approximate heap bytes of a drop extent, including the hole that may follow the extent.
 const DropExtentMemory = dropExtentBytes + spanBytes
 
 // SpanMemory is the approximate heap bytes of a settled range or a hole.
@@ -29,8 +29,8 @@ func (m *Machine) TrackedBytes(sub uint64) int64 {
 	return 0
 }
 
-// AllTrackedBytes returns the sum of TrackedBytes over all cursors, plus the heap bytes of all holes and drop logs.
-// It takes constant time and does not wait for Apply, so it may reflect a part of a command.
+// AllTrackedBytes returns the sum of TrackedBytes over all cursors, plus the heap bytes of all holes and drop logs. It takes
+// constant time and does not wait for Apply, so the result may reflect a partly applied command.
 func (m *Machine) AllTrackedBytes() int64 { return m.trackedBytes.Load() }
 
 // countTrackedBytes computes AllTrackedBytes from scratch.

@@ -13,15 +13,19 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// A shard's part of a transaction is a publish with DecisionTransaction. It takes one number of its router's publish
-// stream, which orders it and makes it take effect once. The part's own publishes follow it in the command, with Stream
-// 0, and are stored only if the part commits. ../leader/DESIGN.md describes the protocol between shards.
+// A part is the share of a transaction that belongs to one shard. In a command, a part is a publish with DecisionTransaction. The
+// part takes one number of the router's publish stream, which orders the part and ensures that it is applied only once. The
+// part's own publishes follow in the command, with Stream 0, and are stored only if the part commits. For example, a part with
+// three messages that follows publish 41 takes number 42, and the router's next publish is 43.
 //
-// A prepared part has a payload, which the leader reads and proposes again when the part commits. Message records
-// cannot point into the entry of the prepare, because storage needs the pointers of a topic to be in order.
+// If a transaction involves several shards, one shard (the decider) records the decision, and the other shards (the participants)
+// first prepare their parts. ../leader/DESIGN.md describes this protocol.
 //
-// The tails of a part's large messages are uploads. The part takes them from its stream when it commits or is prepared, so
-// a prepared part can commit whatever becomes of its router and stream.
+// A prepared part has a payload, which the leader reads and proposes again when the part commits. Message records cannot point
+// into the log entry of the prepare, because storage requires the pointers of a feed to be in order.
+//
+// The tails of a part's large messages are uploads. The part takes over these uploads from the stream when the part commits or is
+// prepared, so that a prepared part can commit even after the router and the stream are gone.
 
 // These operations are documented in transaction.proto.
 type (
@@ -48,10 +52,10 @@ func SettlementRange(s *Settlement) Range {
 	return Range{From: s.Seq, Through: s.Seq, Before: Totals{Messages: s.Messages - 1, Bytes: s.Bytes - s.Size}, After: after}
 }
 
-// PreparedPart is a part that waits for its decider. It is shared and must not be modified.
+// PreparedPart is a part that waits for the decider's decision. The record is shared and must not be modified.
 type PreparedPart struct {
 	*pb.ShardPreparedRecord
-	parts uint64 // a seq: the key of the record, and the parts ID of its payload
+	parts uint64 // the seq that is both the record's key and the payload's parts ID
 }
 
 // tails returns the uploads that the part has taken over.
@@ -96,7 +100,7 @@ func (t *TransactionTable) Prepared(id TransactionID) (PreparedPart, bool) {
 	return p, ok
 }
 
-// Decisions returns the decisions, in order of stream and number. They must not be modified.
+// Decisions returns the decisions, in order of stream and number. The caller must not modify the records.
 func (t *TransactionTable) Decisions() []*pb.ShardDecisionRecord {
 	t.m.mu.RLock()
 	defer t.m.mu.RUnlock()
@@ -105,15 +109,15 @@ func (t *TransactionTable) Decisions() []*pb.ShardDecisionRecord {
 	})
 }
 
-// Committed reports whether the shard has committed a transaction as its decider, and has not forgotten it yet.
+// Committed reports whether this shard, as the decider, has committed a transaction and still has the decision record.
 func (t *TransactionTable) Committed(id TransactionID) bool {
 	t.m.mu.RLock()
 	defer t.m.mu.RUnlock()
 	return t.decisions[id] != nil
 }
 
-// MayRecord reports whether a publish of the given stream may prepare x or record its decision. It may not if the
-// transaction is known already, or if the decision comes after a fence.
+// MayRecord reports whether a publish of the given stream may prepare x or record the decision of x. The result is false if the
+// transaction is already recorded, or if the stream's fence forbids the decision.
 func (t *TransactionTable) MayRecord(stream uint64, x *Transaction) bool {
 	t.m.mu.RLock()
 	defer t.m.mu.RUnlock()
@@ -131,7 +135,7 @@ func (t *TransactionTable) mayRecord(s *publishStream, x *Transaction) bool {
 	case x.Step == pb.ShardTransaction_PREPARE:
 		return !prepared
 	}
-	// A stream that has expired took its fence with it, so its transactions must not commit in its successor.
+	// The fence of an expired stream is deleted with the stream, so the stream's transactions must not commit in a later stream.
 	return id.Stream == s.id && id.Number > s.fence && t.decisions[id] == nil
 }
 
@@ -163,7 +167,7 @@ func (ac *applyContext) transaction(s *publishStream, p *StreamPublish) PublishR
 	case needsRecord && !t.mayRecord(s, x):
 		return ac.refuse(s, p.Number, LateRefusal())
 	case !s.uploads.hasAll(x.Uploads):
-		return ac.refuse(s, p.Number, LateRefusal()) // the router no longer waits for the part, and has aborted its uploads
+		return ac.refuse(s, p.Number, LateRefusal()) // The router has stopped waiting for the part, and has aborted the part's uploads.
 	case prepare:
 		ac.prepare(s, p)
 		return PublishResult{Status: StatusTransaction}
@@ -176,7 +180,7 @@ func (ac *applyContext) transaction(s *publishStream, p *StreamPublish) PublishR
 	return ac.commit(x, ac.takeUploads(s, x.Uploads))
 }
 
-// takeUploads is takeUpload for the uploads of a part.
+// takeUploads calls takeUpload for each upload of a part.
 func (ac *applyContext) takeUploads(s *publishStream, numbers []uint64) (list partsList) {
 	for _, number := range slices.Compact(slices.Sorted(slices.Values(numbers))) {
 		list = append(list, partsEntry{number, ac.takeUpload(s, number)})
@@ -184,7 +188,7 @@ func (ac *applyContext) takeUploads(s *publishStream, numbers []uint64) (list pa
 	return list
 }
 
-// endPart ends the publishes of a part that commits, if there is one, and deletes the tails of those that were not stored.
+// endPart finishes the part that is being committed, if any, and deletes the tails of the part's messages that were not stored.
 func (ac *applyContext) endPart() {
 	ac.committing = false
 	for _, tail := range ac.partTails {
@@ -193,7 +197,8 @@ func (ac *applyContext) endPart() {
 	ac.partTails = nil
 }
 
-// storeFromPart stores a publish of the part that commits. It returns false if the message has no topic, or lacks its tail.
+// storeFromPart stores a publish of the part that is being committed. It returns false if the message has no feed, or if the tail
+// is missing or incomplete.
 func (ac *applyContext) storeFromPart(p *StreamPublish) (out PublishResult, stored bool) {
 	var tail partsRef
 	i, hasTail := ac.partTails.find(p.Upload)
@@ -205,7 +210,7 @@ func (ac *applyContext) storeFromPart(p *StreamPublish) (out PublishResult, stor
 	}
 	out, stored = ac.store(p, tail)
 	if stored && hasTail {
-		// The message owns the tail now, so endPart must not delete it.
+		// The stored message owns the tail, so endPart must not delete the tail.
 		ac.partTails = slices.Delete(ac.partTails, i, i+1)
 	}
 	return out, stored
@@ -233,11 +238,12 @@ func (ac *applyContext) unnumberedPublish(p *StreamPublish) PublishResult {
 			return out
 		}
 	}
-	// The publish had no subscription to store it for, or storeFromPart found no topic or an incomplete tail.
+	// No subscription wanted the publish, or storeFromPart found no feed or an incomplete tail.
 	return PublishResult{Status: StatusNoSubscribers}
 }
 
-// commit applies the settlements of x, and lets the publishes that follow be stored, with the given tails.
+// commit applies the settlements of x, and allows the publishes that follow in the command to be stored. tails holds the tails of
+// these publishes.
 func (ac *applyContext) commit(x *Transaction, tails partsList) PublishResult {
 	var acked []Range
 	for i, s := range x.Settlements {
@@ -261,7 +267,7 @@ func (ac *applyContext) commit(x *Transaction, tails partsList) PublishResult {
 	return PublishResult{Status: StatusTransaction}
 }
 
-// prepare records a part and its payload. It takes a seq.
+// prepare records a part and the part's payload, under a newly allocated seq.
 func (ac *applyContext) prepare(s *publishStream, p *StreamPublish) {
 	m := ac.m
 	m.last.seq++
@@ -277,8 +283,8 @@ func (ac *applyContext) prepare(s *publishStream, p *StreamPublish) {
 	ac.setProto(record, keyPrepared, parts.id)
 }
 
-// copyReservations makes the prepared parts reserve in a fork what they have reserved in the original topic, because the
-// commit will store their messages in both.
+// copyReservations duplicates the prepared parts' reservations in the original feed for a fork of that feed, because the commit
+// will store the parts' messages in both feeds.
 func (ac *applyContext) copyReservations(original, fork *feed) {
 	prepared := ac.m.Transactions.prepared
 	// Map order would make the writes differ between replicas.
@@ -290,7 +296,8 @@ func (ac *applyContext) copyReservations(original, fork *feed) {
 		}
 		reserved := p.Transaction.Reservations[i]
 		record := proto.CloneOf(p.ShardPreparedRecord) // the leader may be reading the old record
-		// The copy lists no publishes, because a commit after a Rebind matches them again; see ReboundSince.
+		// The copy lists no publishes, because a commit after a Rebind matches the publishes against the views again; see
+		// ReboundSince.
 		copied := &pb.ShardReservation{Feed: fork.id, Messages: reserved.Messages, Bytes: reserved.Bytes}
 		record.Transaction.Reservations = append(record.Transaction.Reservations, copied)
 		prepared[TransactionIDFromProto(record.Transaction.Id)] = PreparedPart{record, p.parts}
@@ -298,7 +305,7 @@ func (ac *applyContext) copyReservations(original, fork *feed) {
 	}
 }
 
-// takePrepared deletes a prepared part and returns it, if there is one. The caller must store or delete its tails.
+// takePrepared deletes and returns a prepared part, if the part exists. The caller must store or delete the part's tails.
 func (ac *applyContext) takePrepared(id *pb.TransactionID) (PreparedPart, bool) {
 	t, key := &ac.m.Transactions, TransactionIDFromProto(id)
 	p, ok := t.prepared[key]
@@ -323,14 +330,14 @@ func (ac *applyContext) endTransaction(x *EndTransaction) {
 			}
 		}
 	case pb.ShardEndTransaction_FENCE:
-		// The decider refuses to commit this transaction and the earlier ones of its stream. Recorded decisions remain.
-		// A stream that does not exist needs no fence, because stream IDs are never reused.
+		// The decider refuses to commit this transaction and the earlier transactions of the same stream. Recorded decisions
+		// remain. A stream that does not exist needs no fence, because stream IDs are never reused.
 		if s := ac.m.streams[id.Stream]; s != nil && s.owner.router == id.Router && t.decisions[id] == nil {
 			s.fence = max(s.fence, id.Number)
 			ac.touchStream(s)
 		}
 	case pb.ShardEndTransaction_FORGET:
-		// All participants have applied the decision, so the decider no longer needs it.
+		// All participants have applied the decision, so the decider can delete the record.
 		if t.decisions[id] != nil {
 			delete(t.decisions, id)
 			ac.delete(keyDecision, id.Stream, id.Number)

@@ -11,21 +11,23 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// Every forwarded message carries the running totals of its source's drops, and the entry that stores it adds their
-// increase to gaps. So each drop is added once, whichever messages are refused, repeated or lost on the way.
-// A notice carries the same totals without a message, so a subscription whose address is quiet gets the report too.
+// When a source (see SourceTable) drops messages, the subscribers in this cluster must get a gap report. Every forwarded message
+// carries the running totals of the source's drops, and the entry that stores the message adds the increase in these totals to
+// the gaps. Each drop is therefore added exactly once, even if messages are refused, resent or lost in transit. For example, if
+// successive messages carry the totals 5, 5 and 12, the gaps grow by 5, 0 and 7. A notice carries the same totals without a
+// message, so a subscription on an idle address also gets the report.
 //
-// The source does not know the addresses of what it has dropped. Every subscription that could have selected one of
-// them gets the whole number, as an upper bound.
+// The source does not know the addresses of the dropped messages. Every subscription that could have selected any of these
+// messages gets the full count, as an upper bound.
 //
-// A subscription misses such a report while the rule waits for a permission at its address. It catches up with the whole
-// total when the permitted patterns change.
+// A subscription misses such a report while the forwarding rule lacks the permission for the subscription's address. When the
+// permitted patterns change, the subscription catches up and gets the whole total.
 
-// maxPatternBytes is the part of sourceBytes for source.told.
+// maxPatternBytes is the part of sourceBytes that is reserved for source.reportedPatterns.
 const maxPatternBytes = 256
 
-// rememberedPatterns returns the patterns, or a hash if they are too long. That still shows a change, after which the
-// subscriptions of the earlier patterns get the report again.
+// rememberedPatterns returns the patterns, or a hash if the patterns exceed maxPatternBytes. A hash still reveals a change of the
+// patterns, but the subscriptions on the earlier patterns then get the report a second time.
 func rememberedPatterns(patterns []string) []string {
 	const stringBytes = 16
 	joined := strings.Join(patterns, "\x00")
@@ -44,8 +46,8 @@ func overlapsAny(patterns []string, address string) bool {
 	return slices.ContainsFunc(patterns, func(pattern string) bool { return model.Overlap(pattern, address) })
 }
 
-// forwarder records which installation of a site takes a subscription's messages. The shard cannot tell a site that was
-// installed again from a second one with its name. It admits both, and reports each change.
+// forwarder records which installation of a site consumes a subscription's messages. The shard cannot distinguish a reinstalled
+// site from a second site with the same name, so the shard admits both, and reports each change of installation.
 type forwarder struct {
 	id       uint64 // Attach.Forwarder; 0 until a rule has attached
 	takeover uint64 // model.Stamp.Takeover
@@ -69,16 +71,18 @@ func (m *Machine) Stamp(sub uint64) model.Stamp {
 	if c == nil {
 		return model.Stamp{Subscription: sub}
 	}
-	// A recovery's ID is a time in microseconds, so it exceeds any earlier sum.
+	// A recovery's ID is a time in microseconds, so the ID exceeds every Generation from before the recovery.
 	s := model.Stamp{Subscription: sub, Generation: m.last.recovery + c.seeks.count, Floor: c.floor.Totals.Messages}
-	// A gap omits what the subscriber has rejected. But the subscribers at the other cluster do not know of that.
+	// A gap omits the messages that the subscriber itself rejected. Count these as drops too, because the subscribers in the
+	// other cluster do not know about the rejections.
 	s.Drops.Own = c.dropped[model.CauseRejected].Messages
 	for cause, n := range &c.gap.totals {
 		switch model.Cause(cause) {
 		case model.CauseUpstream:
 			s.Drops.Upstream = n
 		case model.CauseFarUpstream:
-			// These go no further, or they would circle forever between clusters that forward to each other.
+			// These drops are not passed on, because the counts would circulate forever between clusters that forward to each
+			// other.
 		default:
 			s.Drops.Own += n
 		}
@@ -88,17 +92,18 @@ func (m *Machine) Stamp(sub uint64) model.Stamp {
 	}
 	s.Link = c.gen
 	s.Takeover = c.forwarder.takeover
-	// What another installation has taken is missing at this one.
+	// A takeover is a loss of unknown size: the messages that the previous installation consumed never reach the current
+	// installation.
 	s.Drops.Unknown += s.Takeover
 	return s
 }
 
-// addUpstreamDrops adds the drops that a message is the first to tell of to the gaps. s must not include the
-// message yet.
+// addUpstreamDrops adds the drops that o reports for the first time to the gaps of the affected cursors. The caller must not have
+// updated s with o yet.
 func (ac *applyContext) addUpstreamDrops(s *source, o *Origin) {
 	known := s.drops
 	if o.Floor > s.floor && o.Drops.Own < known.Own {
-		// A later stamp has a lower total, so the source was rolled back. Any of its drops may be new.
+		// A later stamp has a lower total, so the source was rolled back. Any of the source's drops may be new.
 		known.Own = 0
 	}
 	s.drops = model.Drops{Own: max(known.Own, o.Drops.Own), Upstream: max(known.Upstream, o.Drops.Upstream), Unknown: o.Drops.Unknown}
@@ -118,12 +123,13 @@ func (ac *applyContext) addUpstreamDrops(s *source, o *Origin) {
 	s.reportedPatterns = rememberedPatterns(o.Patterns)
 }
 
-// isReachedBy reports whether a cursor on the origin's patterns is a subscriber to its messages and gaps.
+// isReachedBy reports whether c, a cursor on the patterns of o, receives the messages and gap reports from o.
 func (c *cursor) isReachedBy(o *model.Origin) bool {
 	return model.IsForwardable(c.feed.view.Address) && !c.isHistory() && !slices.Contains(o.ReverseBacklogs, c.name)
 }
 
-// recordNotice records what only a notice tells.
+// recordNotice records Origin.Backlog, which only a notice carries. If another source already has the same Backlog, the
+// subscription in the other cluster has been replaced, and the affected cursors get a gap of unknown size.
 func (ac *applyContext) recordNotice(s *source, o *Origin) {
 	if s.backlog != (model.Digest{}) {
 		return
@@ -134,7 +140,8 @@ func (ac *applyContext) recordNotice(s *source, o *Origin) {
 	if !replacesAnother {
 		return
 	}
-	// No one has counted what the earlier subscription held, or what was published while there was none.
+	// The loss is unknown: nothing counted the replaced subscription's backlog, or the messages published while no subscription
+	// existed.
 	for _, c := range ac.m.cursorsOn(o.Patterns) {
 		if c.isReachedBy(&o.Origin) {
 			ac.addIncrease(c, model.Drops{}, model.Drops{Unknown: 1})
@@ -155,7 +162,7 @@ func (ac *applyContext) addIncrease(c *cursor, known, total model.Drops) {
 	ac.result.UpstreamGaps = append(ac.result.UpstreamGaps, c.sub)
 }
 
-// cursorsOn returns the cursors that select an address of one of the patterns, by subscription ID.
+// cursorsOn returns the cursors whose address overlaps any of the patterns, sorted by subscription ID.
 func (m *Machine) cursorsOn(patterns []string) (list []*cursor) {
 	if len(patterns) == 0 {
 		return nil
@@ -169,15 +176,18 @@ func (m *Machine) cursorsOn(patterns []string) (list []*cursor) {
 	return list
 }
 
-// maxUpstreamDrops is the largest number that one message can add to a gap.
+// maxUpstreamDrops is the largest number of drops that one message can add to a gap.
 const maxUpstreamDrops = 1 << 30
 
-// addToGap adds n messages that have no seqs in this shard. Their range is that of the message that tells of them.
+// addToGap adds n lost messages that have no seqs in this shard to the gap of c. The messages were either dropped in another
+// cluster, or were the backlog of a subscription that c replaces (ReportReplaced). The gap's range is the shard's last seq, which
+// for a forwarded message is the seq of the message that reports the drops.
 func (ac *applyContext) addToGap(c *cursor, n uint64, cause model.Cause) {
 	switch {
 	case n == 0:
 	case n > maxUpstreamDrops || c.gap.version+n > model.MaxStampValue:
-		// Only a faulty or hostile source gets here. It must not use up the versions, which other sources need too.
+		// Only a faulty or hostile source gets here. Such a source must not exhaust the gap's version numbers, which other
+		// sources need too.
 		ac.addUnknownToGap(c)
 	default:
 		c.gap.add(ac.result.Index, upstreamFeed, Range{From: ac.m.last.seq, Through: ac.m.last.seq, After: Totals{Messages: n}}, cause)

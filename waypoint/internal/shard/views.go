@@ -8,23 +8,39 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// View is the set of messages that a subscription receives: those of an address or a pattern that match a
-// selector. Each view has its own topic.
+// View is the set of messages that a subscription receives: the messages of an address or a pattern that match a selector. Each
+// view has its own feed, which indexes only these messages, so that the size of a backlog is a subtraction of two Totals.
+// Subscriptions with equal views share a feed.
+//
+// For example, three messages of 36 bytes are published, each of which counts 36 + Overhead = 100 bytes. Seq 1 goes to orders.eu
+// with amount 50, seq 2 to orders.us with amount 500, and seq 3 to orders.eu with amount 200. The feeds of three views then hold:
+//
+//	Address    Selector      seqs     totals at the head
+//	orders.eu  (none)        1, 3     2 messages, 200 bytes
+//	orders.eu  amount > 100  3        1 message,  100 bytes
+//	orders.*   (none)        1, 2, 3  3 messages, 300 bytes
+//
+// The shard stores six records, but only three payloads. If a cursor on orders.* has acknowledged only seq 1, the cursor's
+// backlog is 300 - 100 = 200 bytes.
 type View struct {
-	Address  string // or a pattern; see model.Subscribes
+	Address  string // an address or a pattern; see model.Subscribes
 	Selector string // empty to match every message
 
-	// These are set once a subscription has been rebound; see rebind.go.
-	Sub          uint64 // the only subscription that may use the topic
-	FirstAddress string // its first address, unless that was a pattern; the records from that time omit it
-	AllAddresses string // Address, and the earlier addresses of which it still had messages at the last Rebind
+	// The remaining fields are set only after a subscription has been rebound; see rebind.go.
+	Sub uint64 // the only subscription that may use the feed
+	// FirstAddress is the feed's original address, which the records from that time omit. It is empty if the original address was
+	// a pattern.
+	FirstAddress string
+	// AllAddresses lists Address, and the earlier addresses from which the cursor still had messages at the last Rebind.
+	AllAddresses string
 	Since        uint64 // the messages up to this seq were stored for earlier views
 }
 
 // CoveredAddresses returns an address, pattern or list that covers every message that a cursor of the view can read.
 func (v *View) CoveredAddresses() string { return cmp.Or(v.AllAddresses, v.Address) }
 
-// Recorded returns what a record in the view's topic holds of its message's address: all of it, or "" if the view implies it.
+// Recorded returns the address to store in a message record of the view's feed: address itself, or "" if the view implies the
+// address.
 func (v *View) Recorded(address string) string {
 	if v.Sub == 0 && v.Address == address {
 		return ""
@@ -32,13 +48,13 @@ func (v *View) Recorded(address string) string {
 	return address
 }
 
-// AddressOf returns the address of a message in the view's topic, given its Message.Address.
+// AddressOf is the inverse of Recorded. Given Message.Address, it returns the address of a message in the view's feed.
 func (v *View) AddressOf(recorded string) string { return cmp.Or(recorded, v.FirstAddress, v.Address) }
 
 // Unfiltered returns the view of all messages of an address.
 func Unfiltered(address string) View { return View{Address: address} }
 
-// Feed is a snapshot of a topic's state.
+// Feed is a snapshot of the state of a feed, which holds the stored messages of one View.
 type Feed struct {
 	ID uint64
 	View
@@ -52,8 +68,8 @@ type Feed struct {
 	Contiguous uint64 // every message after this seq is stored, apart from redelivered copies
 	LastHole   uint64 // the seq at which the last hole ends, or the trimmed position
 
-	// LargestMessage is the lowest max-bytes among the subscriptions that drop an oversized message (see
-	// Machine.TooSmallFor). A message up to this size fits all of them. It is 0 if the topic has no such subscription.
+	// LargestMessage is the lowest max-bytes among the subscriptions that drop an oversized message (see Machine.TooSmallFor), or
+	// 0 if the feed has no such subscription. A message up to this size fits into all of these subscriptions.
 	LargestMessage uint64
 }
 
@@ -63,19 +79,20 @@ type Cursor struct {
 	Feed uint64
 	View
 	Owner         string
-	Payer         string // the user that is charged for it
+	Payer         string // the user who is charged for the subscription
 	Name          string
-	BoundQueue    string // the address of the queue whose name it has taken over, or empty
+	BoundQueue    string // for a bound queue, the queue address that it took over; otherwise empty
 	Definition    string // see CreateCursor
 	Limits        model.Limits
 	Gen           uint64
-	Shared        bool // several links compete for its messages
+	Shared        bool // several links compete for the messages
 	Holders       []Holder
 	HighWaterMark uint64 // no message after this seq has been delivered, except under PriorityMarks
 	PriorityMarks PriorityMarks
 
-	BindingVersion uint64 // of the last Rebind, or 0
-	// StoredAddresses is AllAddresses while messages from before that Rebind are in the backlog or kept, and otherwise empty.
+	BindingVersion uint64 // Rebind.Version of the last Rebind, or 0
+	// StoredAddresses is AllAddresses while messages from before the last Rebind are in the backlog or recoverable, and is empty
+	// otherwise.
 	StoredAddresses string
 
 	Start        Position
@@ -85,7 +102,7 @@ type Cursor struct {
 	Acknowledged Totals
 	Dropped      Totals                  // sum of Causes
 	Recoverable  Totals                  // the dropped messages that can be redelivered, from any generation
-	Causes       [model.NumCauses]Totals // dropped messages, for the causes with IsLoss
+	Causes       [model.NumCauses]Totals // dropped messages by cause, for the causes with IsLoss
 	Gap          model.Gap
 	// GapTotalByCause is Gap.Total by cause.
 	GapTotalByCause [model.NumCauses]uint64
@@ -101,19 +118,19 @@ type Cursor struct {
 	ReplayEnd         uint64 // the last seq that was stored before the latest seek
 
 	AckedAt         int64 // time of the last acknowledgement; 0 if none
-	LimitDropsSince int64 // time of the first loss to a limit; 0 if none
-	// End is the last position that the cursor has received: the topic's head, or the point of suspension if
-	// SuspendCause is nonzero. Missed counts the messages after End. They are included in Dropped, but not yet in Gap.
+	LimitDropsSince int64 // time of the first limit drop; 0 if none
+	// End is the last position that the cursor has received: the feed's head, or the point of suspension if SuspendCause is
+	// nonzero. DroppedWhileSuspended counts the messages after End, which are included in Dropped, but not yet in Gap.
 	End                   Position
 	SuspendCause          model.Cause
 	SuspendedAt           int64
 	DroppedWhileSuspended Totals
 
-	Forwarded bool // a forwarding rule has attached to it
+	Forwarded bool // a forwarding rule has attached to the subscription
 }
 
-// RuleKey returns the owner and the address by which the policy chooses the dead-letter queue for a message of address.
-// A bound queue keeps that of a queue.
+// RuleKey returns the owner and the address that the policy uses to choose the dead-letter queue for a message published to
+// address. A bound queue has the same key as an ordinary queue of that name.
 func (c *Cursor) RuleKey(address string) (string, string) {
 	if c.BoundQueue != "" {
 		return model.QueueOwner, c.BoundQueue
@@ -126,25 +143,25 @@ func (c *Cursor) IsQueue() bool { return c.Shared && c.Owner == model.QueueOwner
 
 // SubscriptionStatus holds a subscription's flags. The zero value is the normal state, and is not stored.
 type SubscriptionStatus struct {
-	// Paused is the length of a pause in milliseconds: 0 for none, or math.MaxInt64. PausedAt is the elapsed time at its
-	// start.
+	// Paused is the length of a pause in milliseconds: 0 if not paused, or math.MaxInt64 if paused until resumed. PausedAt is the
+	// start of the pause, in elapsed milliseconds.
 	Paused, PausedAt int64
-	// Removed is set while the subscription is deleted but can still be restored. It gets no deliveries.
+	// Removed is set while the subscription is deleted but can still be restored. A removed subscription gets no deliveries.
 	Removed bool
 	// Version is the version of the request that last set or cleared Removed.
 	Version uint64
 	// AtLimit is set between the events that report reaching and leaving a limit.
 	AtLimit bool
-	// AtMaxAge is set between the events that report the start and end of losses to max-age.
+	// AtMaxAge is set between the events that report the start and the end of drops because of max-age.
 	AtMaxAge bool
-	// Fence is the highest link generation that is refused because the subscription was about to be removed as unused.
+	// Fence makes the leader refuse links up to this generation, because the subscription was about to be removed as unused.
 	Fence uint64
-	// DiskLimit is the size in bytes at which a shortage of disk space holds the backlog, or 0; see Cursor.SizeLimits.
+	// DiskLimit is the size in bytes to which the backlog is limited because of low disk space, or 0; see Cursor.SizeLimits.
 	DiskLimit uint64
 }
 
-// Holder is a link that may hold deliveries. For a shared subscription it stands for all links of a router, and Gen is
-// zero.
+// Holder is a link that may have deliveries in flight. For a shared subscription, a Holder stands for all links of a router, and
+// Gen is zero.
 type Holder struct {
 	Router      string
 	Incarnation uint64
@@ -170,24 +187,24 @@ type Refused struct {
 // Message is a stored message.
 type Message struct {
 	Seq      uint64
-	Time     int64 // when it was stored, in elapsed milliseconds
+	Time     int64 // when the message was stored, in elapsed milliseconds
 	Expiry   Expiry
 	Delay    Delay
 	Group    uint64       // see StreamPublish.Group
 	ValueKey model.Digest // see StreamPublish.ValueKey
-	Before   Totals       // the topic's totals excluding this message
-	After    Totals       // the topic's totals including this message
+	Before   Totals       // the feed's totals excluding this message
+	After    Totals       // the feed's totals including this message
 	Payload  []byte       // nil until Machine.ReadPayloads
 	TailSize uint64       // number of bytes after Payload; see Machine.ReadTail
 	Priority Priority
-	Shared   bool   // other topics stored it too, under the same Seq
-	Address  string // where it was published; empty if the topic implies that; see View.AddressOf
-	Copy     *Copy  // nil unless it is a redelivered copy
+	Shared   bool   // other feeds also stored the message, under the same Seq
+	Address  string // the publish address, or empty if the view implies it; see View.AddressOf
+	Copy     *Copy  // nil unless the message is a redelivered copy
 
 	pointer storage.Pointer
 }
 
-// PayloadLen returns the length of Payload, whether or not it has been read.
+// PayloadLen returns the length of Payload in bytes, even before the payload has been read.
 func (m Message) PayloadLen() int { return int(m.pointer.Length) }
 
 // Range returns the range that contains only this message.

@@ -1,7 +1,7 @@
 // Package alarm emits the events and log lines about limits, dropped messages and stalls.
 //
-// Each condition is reported once while it lasts, and one check emits a bounded number of events. A new leader may repeat an
-// event, but loses none about a limit. All methods belong to the loop.
+// Each occurrence of a condition is reported once, and one check emits a bounded number of events. A new leader may repeat an
+// event, but loses no event about a limit. All methods must be called on the leader's loop.
 package alarm
 
 import (
@@ -29,7 +29,7 @@ const (
 	dropReportInterval = 10 * time.Second
 	// maxEvents bounds the events of one check, because one message may take thousands of subscriptions to their limits.
 	maxEvents = 200
-	// minAgeAlarmClearDelay is the least time without a max-age drop after which that alarm clears.
+	// minAgeAlarmClearDelay is the minimum time without a max-age drop before the age alarm clears.
 	minAgeAlarmClearDelay = 10 * time.Minute
 )
 
@@ -46,8 +46,8 @@ type Config struct {
 	HasSubscriber func(sub uint64) bool
 }
 
-// Alarms emits the events and log lines with which operators learn, without asking, that a subscription has reached a
-// limit, has fallen below it again, or has dropped messages.
+// Alarms emits events and log lines when a subscription reaches a limit, falls below the limit again, or drops messages, so that
+// operators do not have to poll.
 type Alarms struct {
 	cfg  Config
 	size limitAlarm // max-messages and max-bytes
@@ -55,17 +55,17 @@ type Alarms struct {
 
 	nearLimit map[uint64]struct{} // the queues for which this leader has emitted rpc.EventLimitNear
 
-	grown   map[uint64]struct{}               // topics with new messages since the last check
-	dropped map[uint64]map[model.Cause]uint64 // by subscription, messages not yet reported
+	grown   map[uint64]struct{}               // feeds with new messages since the last check
+	dropped map[uint64]map[model.Cause]uint64 // the dropped messages that are not yet reported, by subscription and cause
 
 	nextCheck, nextDropReport time.Time
 }
 
 // limitAlarm tracks the subscriptions that are at one kind of limit. The event is emitted first and persisted in the
-// subscription's status afterwards, so a failover may repeat it but never loses it.
+// subscription's status afterwards, so a failover may repeat the event but never loses it.
 type limitAlarm struct {
 	raised     map[uint64]alarmState
-	unreported []uint64        // raised subscriptions without an event yet
+	unreported []uint64        // subscriptions whose alarm is raised but has had no event yet
 	unsaved    map[uint64]bool // flags for the next batch to persist
 
 	flag     func(*shard.SubscriptionStatus) *bool
@@ -79,14 +79,14 @@ type alarmState struct {
 	lastRaised time.Time
 }
 
-// New returns alarms that continue those that earlier leaders have reported.
+// New returns an Alarms that starts with the alarms that earlier leaders have reported and not cleared.
 func New(cfg Config) *Alarms {
 	now := cfg.Now()
 	a := &Alarms{
 		cfg: cfg, grown: map[uint64]struct{}{}, dropped: map[uint64]map[model.Cause]uint64{}, nextDropReport: now.Add(dropReportInterval),
 		nearLimit: map[uint64]struct{}{},
 	}
-	// The size alarm clears at the low mark of both limits, provided that the subscription is not suspended.
+	// The size alarm clears at the low mark (90%) of both limits, provided that the subscription is not suspended.
 	a.size = limitAlarm{
 		flag: func(s *shard.SubscriptionStatus) *bool { return &s.AtLimit },
 		cleared: func(sub uint64, limits model.Limits, backlog shard.Totals, _ time.Time) bool {
@@ -103,8 +103,9 @@ func New(cfg Config) *Alarms {
 			return name, limit, used, cur.Limits.Overflow.String()
 		},
 	}
-	// The age alarm clears after a tenth of max-age without a drop. The age of the oldest message would not do: with
-	// little traffic, every message may be dropped although the next one is still young.
+	// The age alarm clears after a tenth of max-age without a drop, but no sooner than minAgeAlarmClearDelay: after 2.4 h for a
+	// max-age of 24 h, and after 10 min for 1 h. The age of the oldest message would be a poor signal, because with little
+	// traffic, every message may be dropped although the next message is still young.
 	a.age = limitAlarm{
 		flag: func(s *shard.SubscriptionStatus) *bool { return &s.AtMaxAge },
 		cleared: func(_ uint64, limits model.Limits, _ shard.Totals, lastRaised time.Time) bool {
@@ -119,7 +120,7 @@ func New(cfg Config) *Alarms {
 	return a
 }
 
-// restore starts with the subscriptions that earlier leaders have reported.
+// restore initializes la with the subscriptions that earlier leaders have reported.
 func (la *limitAlarm) restore(subs []uint64, now time.Time) {
 	la.raised = map[uint64]alarmState{}
 	la.unsaved = map[uint64]bool{}
@@ -137,8 +138,8 @@ func (la *limitAlarm) raise(sub uint64, now time.Time) {
 	la.raised[sub] = alarmState{reported: state.reported, lastRaised: now}
 }
 
-// LimitReached records that a subscription has reached max-messages or max-bytes, however briefly. That is normal
-// for a history.
+// LimitReached records that a subscription has reached max-messages or max-bytes, however briefly. A history raises no alarm,
+// because a history is normally full.
 func (a *Alarms) LimitReached(sub uint64) {
 	if !a.cfg.Machine.Retains(sub) {
 		a.size.raise(sub, a.cfg.Now())
@@ -155,7 +156,7 @@ func (a *Alarms) RaiseIfFull(cur *shard.Cursor, t *shard.Feed) {
 	}
 }
 
-// FellBelowLimit clears a subscription's size alarm at the next check, even if its backlog has grown again by then.
+// FellBelowLimit clears a subscription's size alarm at the next check, even if the backlog has grown again by then.
 func (a *Alarms) FellBelowLimit(sub uint64) {
 	if state, ok := a.size.raised[sub]; ok {
 		state.wasBelow = true
@@ -169,7 +170,7 @@ func (a *Alarms) AtLimit(sub uint64) bool {
 	return ok
 }
 
-// FeedGrew schedules a check of the topic's subscriptions.
+// FeedGrew schedules a check of the feed's subscriptions.
 func (a *Alarms) FeedGrew(feed uint64) { a.grown[feed] = struct{}{} }
 
 // CountDropped records that a subscription has dropped n messages.
@@ -252,7 +253,7 @@ func (a *Alarms) reportRaised(la *limitAlarm, budget int) int {
 func (a *Alarms) reportCleared(la *limitAlarm, budget int) int {
 	for sub, state := range la.raised {
 		backlog, limits, exists := a.cfg.Machine.Usage(sub)
-		// An alarm stays raised while its cause lasts, or until there is budget for its event. That of a deleted
+		// An alarm stays raised while the cause lasts, or until there is budget for the event. The alarm of a deleted
 		// subscription needs no event, and always ends.
 		if exists && (budget <= 0 || (!state.wasBelow && !la.cleared(sub, limits, backlog, state.lastRaised))) {
 			continue
@@ -277,7 +278,7 @@ func (a *Alarms) reportCleared(la *limitAlarm, budget int) int {
 	return budget
 }
 
-// reportDropped reports the subscriptions that have dropped the most. The counts of the others accumulate.
+// reportDropped reports the maxEvents subscriptions that have dropped the most. The other counts accumulate for a later report.
 func (a *Alarms) reportDropped() {
 	total := func(sub uint64) (sum uint64) {
 		for _, n := range a.dropped[sub] {
@@ -312,7 +313,7 @@ func (a *Alarms) reportDropped() {
 	}
 }
 
-// Collect persists which alarms have been reported.
+// Collect adds status changes to the batch that persist which alarms have been reported.
 func (a *Alarms) Collect(b *batch.Batch) {
 	for _, la := range [...]*limitAlarm{&a.size, &a.age} {
 		for sub, raised := range la.unsaved {
@@ -330,19 +331,20 @@ func (c *Config) newEvent(kind rpc.EventKind, cur *shard.Cursor) rpc.Event {
 	}
 }
 
-// Reportable excludes removed subscriptions and those on system addresses. A full subscription to the events would
-// otherwise cause events forever.
+// Reportable reports whether events may be emitted for a subscription. Removed subscriptions and subscriptions to system
+// addresses are excluded. A full subscription to the events would otherwise cause events forever.
 func Reportable(cur *shard.Cursor) bool {
 	return !cur.Status.Removed && !strings.HasPrefix(cur.Address, "$")
 }
 
-// nearestLimit returns the size limit that has just dropped messages, or else the one of which a backlog uses the larger fraction.
+// nearestLimit returns the size limit that has just dropped messages, or else the size limit of which the backlog uses the larger
+// fraction.
 func (a *Alarms) nearestLimit(cur *shard.Cursor) (name string, limit, used uint64) {
 	l := cur.SizeLimits()
 	backlog, _ := a.cfg.Counted(cur)
 	nearest, _, _ := cur.NearestSizeLimit(backlog)
 	messagesAreNearer := nearest == model.CauseMaxMessages
-	// The backlog may have drained since it was full.
+	// Prefer the limit that caused more drops, because the backlog may have drained since then.
 	drops := a.dropped[cur.Sub]
 	if byMessages, byBytes := drops[model.CauseMaxMessages], drops[cur.BytesCause()]; byMessages != byBytes {
 		messagesAreNearer = byMessages > byBytes

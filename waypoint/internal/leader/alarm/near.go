@@ -6,16 +6,17 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// A full queue normally rejects, which its publishers notice. One with drop-oldest, such as a dead-letter queue, loses
-// work instead, and often has no consumer to see the gap. So operators are warned before it is full.
+// A full queue normally rejects publishes, which the publishers notice. A queue with drop-oldest, such as a dead-letter queue,
+// loses messages instead, and often has no consumer to see the gap. So operators are warned before such a queue is full. With
+// max-messages 10,000, the warning comes at 8,000 messages, and can come again once the backlog has fallen to 7,000.
 const (
-	nearLimitFill = 0.8 // of max-messages or max-bytes
-	// rearmFill is where a queue must have fallen to before it warns again, so that one that hovers does not repeat it.
+	nearLimitFill = 0.8 // the fraction of max-messages or max-bytes that causes the warning
+	// rearmFill is the fraction at which the warning is rearmed, so that a queue that hovers near nearLimitFill warns only once.
 	rearmFill = 0.7
 )
 
-// warnNearLimit emits an event if the topic has a drop-oldest queue that has newly filled up. It reports whether it
-// did.
+// warnNearLimit emits an event if the feed has a drop-oldest queue that has newly reached nearLimitFill. The result reports
+// whether an event was emitted.
 func (a *Alarms) warnNearLimit(t *shard.Feed) bool {
 	if t.View != shard.Unfiltered(t.Address) {
 		return false // a queue has no selector
@@ -38,7 +39,7 @@ func (a *Alarms) warnNearLimit(t *shard.Feed) bool {
 	return true
 }
 
-// forgetDrainedQueues lets the queues that are no longer near their limits warn again.
+// forgetDrainedQueues rearms the warning for the queues that have fallen to rearmFill or were deleted.
 func (a *Alarms) forgetDrainedQueues() {
 	for sub := range a.nearLimit {
 		if cur, ok := a.cfg.Machine.Cursor(sub); !ok || a.fill(&cur) <= rearmFill {
@@ -47,7 +48,7 @@ func (a *Alarms) forgetDrainedQueues() {
 	}
 }
 
-// fill returns the fraction of its nearest size limit that a backlog uses, or 0 if it has none.
+// fill returns the fraction of the nearest size limit that a backlog uses, or 0 if there is no limit.
 func (a *Alarms) fill(cur *shard.Cursor) float64 {
 	_, limit, used := a.nearestLimit(cur)
 	if limit == 0 {

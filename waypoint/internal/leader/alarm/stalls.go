@@ -12,15 +12,14 @@ import (
 )
 
 const (
-	// holdAlarmAfter is how long a failing message may hold its group before an alarm is raised.
+	// holdAlarmAfter is how long a failing message may block its message group before an alarm is raised.
 	holdAlarmAfter = time.Minute
 	// stallAlarmInterval is how often the cursors are checked.
 	stallAlarmInterval = 5 * time.Second
 )
 
-// Stalls tells operators about the two ways in which a consumer with credit can go without messages for long: a
-// failing message holds its group, or the DispatchBudget stops the scan. Each is reported once while it lasts, and again by a
-// new leader.
+// Stalls alerts operators to the two ways in which a consumer with credit can get no messages for a long time: a failing message
+// blocks its message group, or the DispatchBudget stops the cursor's scan. Each occurrence is reported once per leader.
 type Stalls struct {
 	cfg Config
 
@@ -28,23 +27,23 @@ type Stalls struct {
 	nextCheck time.Time
 }
 
-// stallAlarm identifies one occurrence.
+// stallAlarm identifies one occurrence of a stall.
 type stallAlarm struct {
 	sub uint64
-	seq uint64 // of the message that holds its group; 0 for the budget
+	seq uint64 // the message that blocks its group; 0 for a stall by the DispatchBudget
 }
 
 // DispatchState is the state of a subscription that has a subscriber.
 type DispatchState struct {
 	Sub            uint64
 	Hold           dispatch.Hold
-	WaitsForMemory bool  // the budget has stopped its scan
-	MayGrow        bool  // the budget would let its scan continue
-	Entries        int   // the messages that are in flight or passed over
-	Bytes          int64 // that the budget charges for it
+	WaitsForMemory bool  // the DispatchBudget has stopped the cursor's scan
+	MayGrow        bool  // the DispatchBudget would let the scan continue
+	Entries        int   // the number of messages that are in flight, or that the scan has skipped
+	Bytes          int64 // the cursor's charge in the DispatchBudget
 }
 
-// NewStalls returns stall alarms of which none is raised.
+// NewStalls returns a Stalls with no alarm raised.
 func NewStalls(cfg Config) *Stalls { return &Stalls{cfg: cfg} }
 
 // Tick emits the events that are due. It iterates over cursors only when a check is due.
@@ -52,8 +51,8 @@ func (a *Stalls) Tick(cursors iter.Seq[DispatchState]) {
 	if !loop.Due(&a.nextCheck, a.cfg.Now(), stallAlarmInterval) {
 		return
 	}
-	// stillRaised replaces a.raised, so an alarm that is not raised again ends. One that finds no room among the events is
-	// left out, and the next check reports it.
+	// stillRaised replaces a.raised, so an alarm ends unless this check raises the alarm again. A new alarm beyond maxEvents is
+	// left out, and is reported by the next check.
 	stillRaised := map[stallAlarm]struct{}{}
 	events := 0
 	raise := func(alarm stallAlarm, report func(*shard.Cursor)) {

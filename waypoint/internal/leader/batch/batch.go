@@ -1,7 +1,8 @@
-// Package batch has the command that the leader is building, and what its components must know of each other's operations.
+// Package batch holds the command that the leader is building, and what the leader's components must know of each other's
+// operations.
 //
-// A component that removes messages from a backlog must record that in the subscription's Change, so that later components
-// decide on the backlog as the command will leave it. Size is an estimate, and may leave out small operations.
+// A component that removes messages from a backlog must record the removal in the subscription's Change, so that later components
+// see the backlog as the command will leave it. Batch.Size is an estimate, and may leave out small operations.
 package batch
 
 import (
@@ -16,19 +17,19 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Batch is one command while it is built and until it is applied, together with what the components must know about each
-// other's operations in it. Only one batch exists at a time, so each component remembers its own share in its own
-// fields, whose names start with "proposed".
+// Batch is a command that is being built or is in flight, together with what the components must know about each other's
+// operations. Only one batch exists at a time, so each component tracks its own operations in fields whose names start with
+// "proposed".
 type Batch struct {
 	Cmd  shard.Command
 	Size int // approximate encoded size of Cmd
 
 	Changes  map[uint64]*Change // by subscription
-	statuses map[uint64]int     // by subscription, its index in Cmd.SetStatus
+	statuses map[uint64]int     // the index in Cmd.SetStatus, by subscription
 	Searches message.SearchCache
 
 	ChangesDiskLimits bool
-	CompletesFork     bool // a publish would make the fork incomplete again
+	CompletesFork     bool // the batch copies a fork's last records, so a publish would leave the fork incomplete
 
 	// NeedsClock asks for a command even if the batch is empty, so that the state machine's time advances to the present.
 	NeedsClock bool
@@ -49,7 +50,7 @@ func (c *Change) Drop(x shard.Range) {
 	c.Settled = c.Settled.Add(x.Totals())
 }
 
-// Exclude records that x is not in the backlog after the batch.
+// Exclude records that x is not in the backlog after the batch. Unlike Drop, Exclude does not add x to Settled.
 func (c *Change) Exclude(x shard.Range) {
 	if n := len(c.Dropped); n > 0 && c.Dropped[n-1].From > x.From {
 		c.unsorted = true
@@ -84,7 +85,7 @@ func FirstEndingAfter(ranges []shard.Range, seq uint64) (shard.Range, bool) {
 	return ranges[i], true
 }
 
-// Reset empties the batch and retains its memory.
+// Reset empties the batch, and retains the allocated memory for reuse.
 func (b *Batch) Reset() {
 	b.Cmd.Reset()
 	b.Size = 0
@@ -117,7 +118,7 @@ func (b *Batch) Remaining(sub uint64, backlog shard.Totals) shard.Totals {
 	return backlog
 }
 
-// Status returns a subscription's status as the batch so far leaves it.
+// Status returns a subscription's status, including the changes that the batch has made so far.
 func (b *Batch) Status(cur *shard.Cursor) shard.SubscriptionStatus {
 	if i, ok := b.statuses[cur.Sub]; ok {
 		return b.Cmd.SetStatus[i].Status
@@ -125,7 +126,8 @@ func (b *Batch) Status(cur *shard.Cursor) shard.SubscriptionStatus {
 	return cur.Status
 }
 
-// EditStatus returns the status that the batch writes for a subscription, for the caller to change at once.
+// EditStatus returns the status that the batch writes for a subscription. The caller must make changes at once, because the next
+// call may invalidate the pointer.
 func (b *Batch) EditStatus(cur *shard.Cursor) *shard.SubscriptionStatus {
 	i, ok := b.statuses[cur.Sub]
 	if !ok {
@@ -181,8 +183,8 @@ func CompareRanges(a, b shard.Range) int { return cmp.Compare(a.From, b.From) }
 // SortRanges sorts ranges by their first seq.
 func SortRanges(ranges []shard.Range) { slices.SortFunc(ranges, CompareRanges) }
 
-// ScanBudget limits a scan over many subscriptions to loop.MaxScan and an eighth of the command. Each kind of scan has
-// its own budget, so that none starves another.
+// ScanBudget limits a scan over many subscriptions to loop.MaxScan and an eighth of the command, which is 10 ms and 128 KiB by
+// default. Each kind of scan has a separate budget, so that no scan starves another.
 type ScanBudget struct {
 	stopwatch func() time.Time
 	start     time.Time
@@ -190,7 +192,7 @@ type ScanBudget struct {
 	maxBytes  int
 }
 
-// NewScanBudget starts a scan for a command of commandBytes. stopwatch measures its time.
+// NewScanBudget starts a scan for a command of commandBytes. stopwatch measures the scan's duration.
 func NewScanBudget(stopwatch func() time.Time, commandBytes int) ScanBudget {
 	return ScanBudget{stopwatch: stopwatch, start: stopwatch(), maxBytes: commandBytes / 8}
 }

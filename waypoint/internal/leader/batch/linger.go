@@ -3,36 +3,42 @@ package batch
 import "time"
 
 const (
-	// An idle Go process sleeps for a millisecond at least. After a commit below minSlowCommit, that would cost more than it saves.
+	// An idle Go process sleeps for at least a millisecond, so lingering after a commit faster than minSlowCommit would be a net
+	// loss.
 	minSlowCommit = 2 * time.Millisecond
-	// A commit that takes longer than maxUsualCommit counts as a stall. What was queued behind it waits no further.
+	// A commit that takes longer than maxUsualCommit counts as a stall, and the work that was queued behind the stall does not
+	// linger.
 	maxUsualCommit = 40 * time.Millisecond
-	// maxLingerBackoff is the most batches that go without a wait between two attempts.
+	// maxLingerBackoff is the maximum number of batches that skip the wait between two attempts.
 	maxLingerBackoff = 64
 )
 
-// Linger delays a batch until the publishers that the previous one has answered have published again.
+// Linger delays a batch until the publishers that the previous batch acknowledged have published again.
 //
-// A publisher that waits for each outcome sends its next message just after a commit. If the next batch started at once,
-// that message would miss it, and wait for two commits. Such publishers would form two groups that take turns, at half
-// the possible rate.
+// A synchronous publisher, which waits for each outcome, sends the next message just after a commit. If the next batch started at
+// once, that message would miss the batch and wait for two commits. Synchronous publishers would form two groups that alternate,
+// at half the possible rate.
 //
-// The leader cannot see who waits, so it tries: after answering n publishes, it waits for n new ones, for at most half the
-// time that the commit took. A sole publisher thus ends the wait with its own message. Publishers that keep their own pace
-// send only half as many in that time, and the leader then tries ever more rarely. A fixed delay would cost both of them
-// latency in every batch.
+// The leader cannot tell which publishers are synchronous, so it probes: after acknowledging n publishes, the leader waits for n
+// new publishes, for at most half the duration of the commit. A sole publisher thus ends the wait with its own message.
+// Publishers that send at a steady rate produce only n/2 publishes in that time, and the leader then backs off exponentially. A
+// fixed delay would add latency to every batch in both cases.
+//
+// For example, after a commit of 30 publishes that took 8 ms, the leader waits up to 4 ms for 30 new publishes. The wait is
+// futile if at most two thirds (20) arrive. After consecutive futile waits, the next 0, 1, 3, 7, ... batches skip the wait, up to
+// 64.
 //
 // The zero value does not wait.
 type Linger struct {
 	deadline time.Time // zero unless the leader waits
-	answered int       // publishes in the previous batch
-	arrived  int       // publishes since then
+	answered int       // the number of publishes in the previous batch
+	arrived  int       // the number of publishes that have arrived since the previous batch was applied
 
 	skip    int // batches until the next attempt
 	backoff int // the value of skip after the next futile wait
 }
 
-// Applied records that a batch, whose commit took the given time, has answered a number of publishes.
+// Applied records that a batch has acknowledged a number of publishes, and may start a wait. took is the duration of the commit.
 func (l *Linger) Applied(now time.Time, took time.Duration, publishes int) {
 	worthWaiting := took >= minSlowCommit && took <= maxUsualCommit
 	if publishes == 0 || !worthWaiting {
@@ -53,7 +59,7 @@ func (l *Linger) Arrived(publishes int) { l.arrived += publishes }
 // Stop ends the wait, because the batch is full.
 func (l *Linger) Stop() { l.deadline = time.Time{} }
 
-// Remaining returns how much longer the next batch should wait. Once it has returned 0, the wait is over.
+// Remaining returns how much longer the next batch should wait. Once Remaining has returned 0, the wait is over.
 func (l *Linger) Remaining(now time.Time) time.Duration {
 	if l.deadline.IsZero() {
 		return 0
@@ -65,7 +71,7 @@ func (l *Linger) Remaining(now time.Time) time.Duration {
 	if enoughArrived := 3*l.arrived > 2*l.answered; enoughArrived {
 		l.backoff = 0
 	} else {
-		// The first futile wait skips nothing, because a brief pause of one router can cause it.
+		// The first futile wait causes no skipping, because a brief pause of one router is enough to make a wait futile.
 		l.skip = l.backoff
 		l.backoff = min(2*l.backoff+1, maxLingerBackoff)
 	}

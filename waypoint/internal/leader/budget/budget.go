@@ -1,5 +1,5 @@
-// Package budget bounds the memory that dispatch takes on one node, and shares it among users and their cursors. The sum
-// is that of the charges, so each Charge must be released when its cursor is deleted or its epoch ends.
+// Package budget bounds the memory that dispatch uses on one node, and shares that memory among users and their cursors. The
+// Budget adds up the charges, so each Charge must be released when its cursor is deleted or the leader's epoch ends.
 package budget
 
 import (
@@ -9,46 +9,51 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// A Budget bounds the memory that grows with the messages that are in flight or passed over, for all shards of one
-// node (G7, G15). It counts the entries of the cursors that the node leads, and the settled ranges, holes and failure counts
-// of all its replicas. It is safe for concurrent use.
+// A Budget bounds the memory that grows with the messages that cursors have in flight or have scanned without sending, for all
+// shards of one node (G7, G15). It counts the entries of the cursors that the node leads, and the settled ranges, holes and
+// failure counts of all replicas on the node. A Budget is safe for concurrent use.
 //
-// Only a message that a cursor has scanned adds to any of these, so the budget is kept by stopping scans:
+// This memory grows only for messages that a cursor has scanned, so the Budget enforces the limit by stopping scans. To compute a
+// cursor's share, the limit is divided equally among the users, and each user's part among that user's cursors.
 //
-//   - Up to three quarters of the limit, every cursor may grow.
-//   - Beyond that it has a share: the limit is divided equally among the users, and each user's part among its cursors. A
-//     cursor stops at three quarters of its share.
-//   - From seven eighths of the limit on, the budget is tight. A cursor stops at a quarter of its share. Those that hold more
-//     than seven eighths of it, because they came first, shed messages that they have only passed over.
-//   - Not all can be shed, so the sum can still pass the limit. Then a user who holds much keeps a thirty-second of each share,
-//     so that its small queues keep working beside its large ones.
-//   - Those stop an eighth above the limit, and the other users a quarter above it.
-//   - Failures can add half again to what is scanned already, so one user can take the sum past that too. Users who hold very
-//     little therefore never stop for the sum.
+//   - While usage is below 3/4 of the limit, every cursor may grow.
+//   - From 3/4 of the limit, the shares are enforced: a cursor stops at 3/4 of its share.
+//   - Above 7/8 of the limit, the budget is nearly full, and a cursor stops at 1/4 of its share. A cursor that grew earlier, and
+//     holds more than 7/8 of its share, sheds messages: the cursor discards the entries of messages that are scanned but not
+//     sent, and scans these messages again later.
+//   - Not everything can be shed, so usage can still reach the limit. A user who holds more than 1/16 of the limit counts as
+//     large. A large user's cursors then stop at 1/32 of their share, so that the user's small queues keep working beside the
+//     large queues.
+//   - A large user stops entirely at 1/8 above the limit, and other users at 1/4 above the limit.
+//   - Failure counts can add 50% to the memory of messages that are already scanned, so a single user can push usage beyond even
+//     that bound. The bound therefore does not apply to very small users, who hold less than 1/16 of their part of the limit.
+//
+// For example, with a limit of 64 MiB and two users, a user with four cursors has a share of 8 MiB per cursor. Each of these
+// cursors stops at 6 MiB once usage reaches 48 MiB. Above 56 MiB, each stops at 2 MiB, and sheds what exceeds 7 MiB.
 type Budget struct {
 	limit int64
 
 	mu       sync.Mutex
 	machines []*shard.Machine
-	tracked  int64 // by all machines, as of the last refresh
-	entries  int64 // of all cores
+	tracked  int64 // bytes tracked by all machines, as of the last Refresh
+	entries  int64 // bytes of the entries of all cursors
 	users    map[string]userCharge
 }
 
-// userCharge is what the open cursors of one user hold.
+// userCharge is the memory that the open cursors of one user hold.
 type userCharge struct {
 	bytes   int64
-	cursors int64 // those that hold anything
+	cursors int64 // the cursors whose Charge.Total is not 0
 }
 
-// Charge is a cursor's state in the DispatchBudget.
+// Charge is a cursor's state in the Budget.
 type Charge struct {
-	Tracked     int64 // its Machine.TrackedBytes; the dispatcher keeps it up to date
-	MayGrow     bool  // its scan may continue
-	MayOvertake bool  // it may send urgent messages ahead of its scan, or take new last-value keys
+	Tracked     int64 // the cursor's Machine.TrackedBytes; the dispatcher keeps it up to date
+	MayGrow     bool  // the cursor's scan may continue
+	MayOvertake bool  // the cursor may send urgent messages ahead of its scan, or index new last-value keys
 
 	Total   int64 // bytes, as last charged; read-only
-	entries int64 // the part of the total that is in its core
+	entries int64 // the part of Total that the entries of the dispatch.Cursor use
 }
 
 // New returns a budget of limit bytes.
@@ -59,19 +64,19 @@ func New(limit int64) *Budget {
 // Usage is a snapshot of a budget. The sizes are in bytes.
 type Usage struct {
 	Limit   int64
-	Tracked int64 // by the replicas, as of the last refresh
-	Entries int64 // of the cursors' cores
-	Users   int   // that are charged for anything
+	Tracked int64 // tracked by the replicas, as of the last Refresh
+	Entries int64 // used by the entries of all cursors
+	Users   int   // the number of users with a nonzero charge
 }
 
-// Usage returns the limit, and what is charged against it.
+// Usage returns the limit and the current charges.
 func (b *Budget) Usage() Usage {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return Usage{Limit: b.limit, Tracked: b.tracked, Entries: b.entries, Users: len(b.users)}
 }
 
-// AddReplica counts the state of a replica from now on, whether or not it leads.
+// AddReplica counts a replica's tracked bytes toward the budget, whether or not the replica is the leader.
 func (b *Budget) AddReplica(m *shard.Machine) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -85,7 +90,7 @@ func (b *Budget) RemoveReplica(m *shard.Machine) {
 	b.machines = slices.DeleteFunc(b.machines, func(other *shard.Machine) bool { return other == m })
 }
 
-// Refresh reads what the replicas hold.
+// Refresh rereads the tracked bytes of all replicas.
 func (b *Budget) Refresh() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -95,7 +100,8 @@ func (b *Budget) Refresh() {
 	}
 }
 
-// Update charges what a cursor of payer holds now, and sets c.MayGrow. entries is the size of its core in bytes.
+// Update charges the user payer for a cursor's current memory, and sets c.MayGrow and c.MayOvertake. entries is the size of the
+// cursor's entries in bytes.
 func (b *Budget) Update(c *Charge, payer string, entries int64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -111,15 +117,15 @@ func (b *Budget) Update(c *Charge, payer string, entries int64) {
 		// Between three quarters and seven eighths of the limit are in use.
 		c.MayGrow = c.Total < share-share/4
 	case used >= b.limit && isLargeUser:
-		// Shedding has not kept the sum within the limit. Only this user's small cursors may still grow.
+		// Shedding has not kept usage within the limit. Of this user's cursors, only the small cursors may still grow.
 		c.MayGrow = c.Total < share/32 && used < b.limit+b.limit/8
 	default:
-		// The budget is tight. A user who holds very little is exempt from the bound on the sum, which others can
-		// exceed.
+		// The budget is nearly full. A very small user is exempt from the bound on total usage, because other users can exceed
+		// that bound.
 		c.MayGrow = c.Total < share/4 && (isSmallUser || used < b.limit+b.limit/4)
 	}
-	// An urgent message leaves a settled range, which only the messages before it can free. So overtaking stops well before
-	// the scan does, and those go out at full speed.
+	// An urgent message leaves a settled range, which is freed only when the earlier messages are settled. Overtaking therefore
+	// stops well before the scan does, so that the earlier messages can be sent at full speed.
 	c.MayOvertake = c.MayGrow && (used < b.limit/2 || c.Total < share/8)
 }
 
@@ -137,32 +143,33 @@ func (b *Budget) NeedsShedding() bool {
 
 func (b *Budget) needsSheddingLocked() bool { return b.tracked+b.entries > b.limit-b.limit/8 }
 
-// Excess returns how many bytes a cursor should shed while the budget is tight. It may be negative.
+// Excess returns how many bytes a cursor should shed while NeedsShedding is true. The result may be negative.
 func (b *Budget) Excess(c *Charge, payer string) int64 {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	share := b.shareLocked(b.users[payer])
 	if c.Tracked >= share/32 {
-		// Its settled ranges alone could keep the scan from returning to the shed messages, and only settling those frees them.
+		// Shedding could deadlock the cursor: the settled ranges alone could keep the scan from returning to the shed messages,
+		// and the ranges are freed only when the shed messages are settled.
 		return 0
 	}
 	return c.Total - (share - share/8)
 }
 
-// Release ends the charge for a cursor.
+// Release removes a cursor's charge from the budget.
 func (b *Budget) Release(c *Charge, payer string) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.chargeLocked(c, payer, 0, 0)
 }
 
-// chargeLocked replaces the charge for a cursor, and returns that of its user.
+// chargeLocked replaces a cursor's charge, and returns the user's new total.
 func (b *Budget) chargeLocked(c *Charge, payer string, entries, total int64) userCharge {
 	user := b.users[payer]
 	if total == c.Total && entries == c.entries {
 		return user
 	}
-	// Only cursors that hold something divide their user's part, so idle ones do not shrink the shares.
+	// Only cursors that hold memory are counted, so that idle cursors do not shrink the user's other shares.
 	if c.Total == 0 {
 		user.cursors++
 	}
@@ -181,7 +188,7 @@ func (b *Budget) chargeLocked(c *Charge, payer string, entries, total int64) use
 	return user
 }
 
-// EnforcesShares reports whether cursors are held to their shares.
+// EnforcesShares reports whether cursors are limited to their shares, which starts at 3/4 of the limit.
 func (b *Budget) EnforcesShares() bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()

@@ -1,8 +1,9 @@
-// Package disk deletes the messages that no subscription needs (G14), and keeps backlogs, single users and uploads from
-// filling the disks (G15).
+// Package disk deletes the messages that no subscription needs (G14), and keeps backlogs, single users and uploads from filling
+// the disks (G15).
 //
-// The node surveys all of its shards, and publishes the results as immutable values: Survey, Share and UploadSpace. Each
-// leader enforces them in its shard, with Limits and UploadLimiter. These and the Trimmer belong to its loop.
+// The node surveys all of its shards, and publishes the results as immutable values: Survey, Share and UploadSpace. Each leader
+// enforces the results in its own shard, with Limits and UploadLimiter. Limits, UploadLimiter and Trimmer must be used only on
+// the leader's loop.
 package disk
 
 import (
@@ -17,47 +18,50 @@ import (
 
 // Survey is the result of comparing the backlogs of a member's shards with the disks. It is immutable.
 type Survey struct {
-	// Threshold is the size in bytes from which a backlog must stop growing, or 0 if none must.
+	// Threshold is the size in bytes at which a backlog must stop growing, or 0 if all backlogs may grow.
 	Threshold uint64
 }
 
 const (
-	// maxDiskLimitChanges bounds the disk limits that one batch sets or lifts, and maxDiskLimitLogs those that it logs.
+	// One batch sets or removes at most maxDiskLimitChanges disk limits, and logs at most maxDiskLimitLogs of the changes.
 	maxDiskLimitChanges = 1024
 	maxDiskLimitLogs    = 10
-	// volumeWarningInterval is the least time between two warnings about a limit that exceeds the volume.
+	// volumeWarningInterval is the minimum time between two warnings about a limit that exceeds the volume.
 	volumeWarningInterval = 10 * time.Second
 )
 
-// LimitsConfig is what the disk limits of one epoch need. All fields are required.
+// LimitsConfig configures the Limits of one epoch. All fields are required.
 type LimitsConfig struct {
 	Machine   *shard.Machine
-	Survey    func() *Survey      // the latest one, or nil to leave the limits as they are
+	Survey    func() *Survey      // returns the latest survey, or nil to leave the limits unchanged
 	Volume    func() uint64       // the size of the members' volumes in bytes, or 0 if it is unknown
-	OnChanged func(*shard.Cursor) // called after a batch has set or lifted a subscription's limit
+	OnChanged func(*shard.Cursor) // called after a batch has set or removed a subscription's disk limit
 	Now       func() time.Time    // the loop's time
 	Log       *slog.Logger
 }
 
-// Limits stops the largest backlogs from growing while disk space is low (G15). It gives each of them a disk
-// limit, which the limiter and ingest enforce like max-bytes, with the cause "disk".
+// Limits stops the largest backlogs from growing while disk space is low (G15). Each such backlog gets a disk limit, which the
+// limiter and ingest enforce like max-bytes, with the cause "disk".
 //
-//   - A disk limit is never below the size that the backlog has when it is set, so setting it drops nothing.
-//   - It is part of the subscription's status, so a new leader enforces it before it has a survey.
-//   - It stays when other backlogs become larger. Otherwise two backlogs could take turns to grow.
+//   - A disk limit is never below the backlog's current size, so setting the limit drops nothing.
+//   - The limit is stored in the subscription's status, so a new leader enforces it even before the first survey.
+//   - The limit stays when other backlogs become larger. Otherwise two backlogs could take turns growing.
+//
+// For example, if Survey.Threshold is 500 MiB, a backlog of 800 messages of 1 MiB gets a disk limit of 801 MiB. The limit is
+// removed when disk space recovers, or when the backlog falls below half of the limit.
 type Limits struct {
 	cfg LimitsConfig
 
-	limited  map[uint64]uint64 // the topic of each subscription that has a disk limit
-	feeds    map[uint64]int    // the number of such subscriptions, by topic
-	survey   *Survey           // the latest
-	pending  []uint64          // subscriptions to compare with it
+	limited  map[uint64]uint64 // the feed of each subscription that has a disk limit
+	feeds    map[uint64]int    // the number of such subscriptions, by feed
+	survey   *Survey           // the latest survey
+	pending  []uint64          // subscriptions that Collect has yet to compare with survey
 	proposed []uint64
 
 	nextVolumeWarning time.Time
 }
 
-// NewLimits starts with the limits that earlier leaders have set.
+// NewLimits returns a Limits that starts with the disk limits that earlier leaders have set.
 func NewLimits(cfg LimitsConfig) *Limits {
 	d := &Limits{cfg: cfg, limited: map[uint64]uint64{}, feeds: map[uint64]int{}}
 	for _, sub := range cfg.Machine.DiskLimited() {
@@ -72,7 +76,7 @@ func (d *Limits) add(sub, feed uint64) {
 	d.feeds[feed]++
 }
 
-// Update records that the disk limit or the topic of a subscription has changed.
+// Update records that the disk limit or the feed of a subscription has changed.
 func (d *Limits) Update(cur *shard.Cursor) {
 	d.Remove(cur.Sub)
 	if cur.Status.DiskLimit != 0 {
@@ -80,7 +84,7 @@ func (d *Limits) Update(cur *shard.Cursor) {
 	}
 }
 
-// Remove forgets the limit of a subscription, if it has one. Call it when a subscription is deleted.
+// Remove forgets a subscription's disk limit, if any. Call Remove when a subscription is deleted.
 func (d *Limits) Remove(sub uint64) {
 	feed, ok := d.limited[sub]
 	if !ok {
@@ -93,10 +97,10 @@ func (d *Limits) Remove(sub uint64) {
 	}
 }
 
-// Affects reports whether a subscription of the topic has a disk limit.
+// Affects reports whether a subscription of the feed has a disk limit.
 func (d *Limits) Affects(feed uint64) bool { return d.feeds[feed] > 0 }
 
-// poll finds the subscriptions whose disk limit a new survey changes.
+// poll checks for a new survey, and lists the subscriptions whose disk limit must be set or removed.
 func (d *Limits) poll() {
 	survey := d.cfg.Survey()
 	if survey == d.survey {
@@ -117,24 +121,24 @@ func (d *Limits) poll() {
 	}
 }
 
-// canRemoveLimit reports whether a backlog no longer needs its limit: the shortage is over, or the backlog has mostly been
-// consumed and is not among the largest.
+// canRemoveLimit reports whether a backlog no longer needs its disk limit: either disk space has recovered, or the backlog has
+// mostly been consumed and is not among the largest.
 func (s *Survey) canRemoveLimit(cur *shard.Cursor) bool {
 	return s.Threshold == 0 || cur.DiskBytes < min(s.Threshold, cur.SizeLimits().MaxBytes/2)
 }
 
-// diskLimitFor returns the limit that holds a backlog at its size. Messages are dropped whole, so without room for one
-// more the backlog would settle below that size.
+// diskLimitFor returns the limit that holds a backlog at its current size. The limit has room for one more average message,
+// because messages are dropped whole, and the backlog would otherwise end up below its current size.
 func diskLimitFor(backlog shard.Totals) uint64 {
-	const minMessages = 64 // so that a backlog of a few large messages gets little room
+	const minMessages = 64 // limits the extra room for a backlog of a few large messages
 	return backlog.Bytes + backlog.Bytes/max(backlog.Messages, minMessages)
 }
 
-// Collect adds the disk limits to set or lift to the batch.
+// Collect adds the pending changes of disk limits to the batch.
 func (d *Limits) Collect(b *batch.Batch) {
 	d.poll()
 	if len(b.Cmd.Seek) > 0 {
-		return // the seek may enlarge a backlog, which a limit at its present size would then shrink
+		return // A seek may enlarge a backlog, and a limit based on the current size would then drop messages.
 	}
 	for len(d.pending) > 0 && len(d.proposed) < maxDiskLimitChanges {
 		cur, ok := d.cfg.Machine.Cursor(d.pending[0])
@@ -143,19 +147,19 @@ func (d *Limits) Collect(b *batch.Batch) {
 		case !ok:
 			continue
 		case cur.Status.DiskLimit != 0:
-			// poll lists a limited subscription only to lift its limit.
+			// poll lists a subscription that has a disk limit only if the limit can be removed.
 			b.EditStatus(&cur).DiskLimit = 0
 		case cur.DiskBytes >= d.survey.Threshold:
 			b.EditStatus(&cur).DiskLimit = diskLimitFor(cur.Backlog)
 		default:
-			continue // it has been consumed since poll
+			continue // the backlog has shrunk since poll
 		}
 		d.proposed = append(d.proposed, cur.Sub)
 		b.ChangesDiskLimits = true
 	}
 }
 
-// Applied puts the batch's disk limits into effect, and checks the other limits that it has granted.
+// Applied puts the batch's disk limits into effect, and warns if the batch has set a max-bytes that exceeds the volume.
 func (d *Limits) Applied(b *batch.Batch) {
 	for i, sub := range d.proposed {
 		cur, ok := d.cfg.Machine.Cursor(sub)

@@ -6,13 +6,14 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// Share keeps the last of the disk from a user who stores most of the messages (G15). It is immutable.
+// Share keeps the user who stores most of the messages from filling the remaining disk space (G15). It is immutable.
 //
-// Disk limits stop only the largest backlogs, so a user could fill the disk with new ones. Giving all of them a disk limit
-// was rejected, because small backlogs would then drop accepted messages. Instead the user's own publishes are refused.
+// Disk limits stop only the largest backlogs, so a user could fill the disk by creating new backlogs. Giving every backlog a disk
+// limit was rejected, because small backlogs would then drop accepted messages. Instead, the leader refuses the user's own
+// publishes.
 type Share struct {
 	User string
-	// BacklogBytes is the size up to which the user may still fill each of its backlogs that has no disk limit.
+	// BacklogBytes is the size up to which User may still fill each of the user's backlogs that has no disk limit.
 	BacklogBytes uint64
 }
 

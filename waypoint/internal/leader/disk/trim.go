@@ -11,51 +11,56 @@ import (
 )
 
 const (
-	// TrimDelay is the usual time between two sweeps of a topic. Waiting makes the ranges longer and fewer.
+	// TrimDelay is the usual time between two sweeps of a feed. Waiting lets a sweep trim fewer and longer ranges.
 	TrimDelay = 2 * time.Second
-	// The delay is longer if a shard has many topics to sweep, or if a sweep takes many steps. That limits the timed
-	// sweeps to 5,000 per second, and those of one topic to a few percent of the loop's time.
+	// The delay is longer if a shard has many feeds to sweep, or if a sweep takes many steps. That limits the timed sweeps to
+	// 5,000 per second, and the sweeps of one feed to a few percent of the loop's time.
 	trimDelayPerFeed = 200 * time.Microsecond
 	trimDelayPerStep = 10 * time.Microsecond
 
-	// minSweepSteps is how far the sweeps may advance in one batch. It takes one or two milliseconds.
+	// minSweepSteps is how many steps all sweeps together may take in any batch. That many steps take 1 to 2 ms.
 	minSweepSteps = 8192
-	// sweepStepsPerRange is added for each range that the batch settles, so that sweeps keep up with any traffic.
+	// sweepStepsPerRange is added to minSweepSteps for each range that the batch settles, so that sweeps keep up with any
+	// traffic.
 	sweepStepsPerRange = 4
-	// sweepTurn is how many steps one topic takes before it is the next one's turn.
+	// sweepTurn is how many steps the sweep of one feed takes before the next feed gets a turn.
 	sweepTurn = 1024
 )
 
-// TrimConfig is what the trimmer of one epoch needs. All fields are required.
+// TrimConfig configures the Trimmer of one epoch. All fields are required.
 type TrimConfig struct {
 	Machine      *shard.Machine
 	CommandBytes int                    // the usual bound on the size of a command
-	TrimBytes    int64                  // how much a topic must grow to be swept before the usual delay
-	HasDiskLimit func(feed uint64) bool // reports whether a subscription of the topic has a disk limit
+	TrimBytes    int64                  // how much a feed must grow to be swept before the usual delay
+	HasDiskLimit func(feed uint64) bool // reports whether a subscription of the feed has a disk limit
 	Now          func() time.Time       // the loop's time
 	Log          *slog.Logger
 }
 
-// Trimmer deletes the messages that no subscription needs, wherever they are in a topic (G14). After the start of a
-// topic's history it deletes only redelivered copies, so that a cursor can seek back to there.
+// Trimmer deletes the messages that no subscription needs, wherever they are in a feed (G14). Within a feed's history (the
+// messages retained for replay), only redelivered copies are deleted, so that a cursor can seek back to the history's start.
 //
-// It finds only what it is asked to watch, so each change that may free messages must be followed by Watch.
+// The Trimmer examines only watched feeds, so each change that may free messages must be followed by a call to Watch.
 //
-// It sweeps a topic from the front, over as many batches as that takes, and trims every unneeded range that it finds. A
-// sweep starts if messages may have become unneeded since the previous one started, and
+// A sweep goes through a feed from the front, over as many batches as necessary, and trims every unneeded range. A sweep starts
+// if messages may have become unneeded since the previous sweep started, and
 //
 //   - TrimDelay has passed, or
-//   - the topic has grown by TrimConfig.TrimBytes and by a quarter, and more than half of it may be unneeded, so that fast
-//     traffic cannot pile up meanwhile, or
-//   - the topic has a disk limit. Its backlog has stopped growing, but what it drops or skips would still fill the disk.
+//   - the feed has grown by TrimConfig.TrimBytes and by a quarter, and more than half of the feed may be unneeded, so that fast
+//     traffic cannot pile up during the delay, or
+//   - the feed has a disk limit. The backlog has then stopped growing, but the dropped messages would still fill the disk.
 //
-// A sweep takes a few steps for each hole. A queue of newly settled ranges would avoid that, but sweeps would still be
-// needed: a new leader, a deleted or suspended cursor and a history that moves on all free messages that nobody settles.
+// For example, if a sweep leaves 100 MiB and TrimBytes is 8 MiB, the next sweep starts after 2 s, or earlier if the feed reaches
+// 125 MiB while the backlog is less than half of that.
+//
+// A sweep takes a few steps for each hole (a range that is already deleted). A queue of newly settled ranges would avoid that
+// cost, but sweeps would still be needed: a new leader, a deleted or suspended cursor and an advancing history all free messages
+// that no consumer settles.
 type Trimmer struct {
 	cfg TrimConfig
 
-	watched  map[uint64]*trimState // by topic; those that may have something to delete
-	sweeping []*trimState          // in the order of their turns
+	watched  map[uint64]*trimState // the feeds that may have messages to delete
+	sweeping []*trimState          // the sweeps in progress, in round-robin order
 	found    []shard.Range         // scratch space
 }
 
@@ -63,15 +68,15 @@ type trimState struct {
 	changed  bool // messages may have become unneeded since the last sweep started
 	sweeping bool // in Trimmer.sweeping
 
-	// Of the current or the last sweep.
+	// The state of the current sweep, or else of the last sweep.
 	sweep     shard.Sweep
 	steps     int
-	remaining uint64    // the stored bytes at its start, minus those that it has trimmed
-	ended     time.Time // before the first sweep, when the topic was first watched
-	history   uint64    // the topic of the history that it stopped at; 0 if none
+	remaining uint64    // the feed's stored bytes at the start of the sweep, minus the trimmed bytes
+	ended     time.Time // before the first sweep, when the feed was first watched
+	history   uint64    // the feed of the history at which the sweep stops; 0 if none
 }
 
-// NewTrimmer returns a trimmer that watches all topics, because the previous leader may have left unneeded messages.
+// NewTrimmer returns a trimmer that watches all feeds, because the previous leader may have left unneeded messages.
 func NewTrimmer(cfg TrimConfig) *Trimmer {
 	t := &Trimmer{cfg: cfg, watched: map[uint64]*trimState{}}
 	for _, feed := range cfg.Machine.Feeds() {
@@ -80,7 +85,7 @@ func NewTrimmer(cfg TrimConfig) *Trimmer {
 	return t
 }
 
-// Watch records that some messages of a topic may have become unneeded.
+// Watch records that some messages of a feed may have become unneeded.
 func (t *Trimmer) Watch(feed uint64) {
 	state := t.watched[feed]
 	if state == nil {
@@ -90,7 +95,7 @@ func (t *Trimmer) Watch(feed uint64) {
 	state.changed = true
 }
 
-// Tick starts the sweeps that are due, and forgets the topics that have nothing left to delete.
+// Tick starts the sweeps that are due, and stops watching the feeds that have nothing left to delete.
 func (t *Trimmer) Tick() {
 	now := t.cfg.Now()
 	delay := max(TrimDelay, time.Duration(len(t.watched))*trimDelayPerFeed)
@@ -106,18 +111,18 @@ func (t *Trimmer) Tick() {
 	}
 }
 
-// needsEarlySweep reports whether a topic must be swept before its delay has passed.
+// needsEarlySweep reports whether a feed has grown so much that the sweep cannot wait for the usual delay.
 func (t *Trimmer) needsEarlySweep(id uint64, state *trimState) bool {
 	if !state.changed {
 		return false
 	}
 	feed, _ := t.cfg.Machine.Feed(id)
 	hasGrown := feed.Stored.Bytes >= state.remaining+max(uint64(t.cfg.TrimBytes), state.remaining/4)
-	// G14 allows twice the backlog. Below that, an early sweep would only slow the consumers that work on the backlog.
+	// G14 allows a feed to store twice its backlog. Below that size, an early sweep would only slow down the consumers.
 	return hasGrown && feed.Stored.Bytes > 2*t.cfg.Machine.Needed(id).Bytes
 }
 
-// startSweep starts a sweep of a topic, unless it cannot find anything.
+// startSweep starts a sweep of a feed, unless the sweep could not find anything to delete.
 func (t *Trimmer) startSweep(id uint64, state *trimState) {
 	feed, exists := t.cfg.Machine.Feed(id)
 	if !exists || feed.Stored.Messages == 0 {
@@ -133,7 +138,7 @@ func (t *Trimmer) startSweep(id uint64, state *trimState) {
 	through := feed.Head.Seq
 	state.history = 0
 	if history, ok := t.cfg.Machine.History(feed.View); ok && history.Floor < through {
-		// No event reports that the history has moved on, so the topic stays watched until the history has passed it.
+		// No event reports that a history has advanced, so the feed stays watched until the history's floor reaches the head.
 		through = history.Floor
 		state.history = history.Sources[0].Feed
 	}
@@ -148,7 +153,8 @@ func (t *Trimmer) startSweep(id uint64, state *trimState) {
 	t.sweeping = append(t.sweeping, state)
 }
 
-// Collect advances the sweeps in turns, and adds their trims to the batch. They take about an eighth of the command.
+// Collect advances the sweeps round-robin, and adds the resulting trims to the batch. The trims use at most about an eighth of
+// the command.
 func (t *Trimmer) Collect(b *batch.Batch) {
 	if len(t.sweeping) == 0 {
 		return
@@ -182,7 +188,7 @@ func settledRanges(cmd *shard.Command) (n int) {
 	return n
 }
 
-// advance gives a sweep one turn, and returns the number of steps that it took.
+// advance runs one turn of a sweep, and returns the number of steps taken.
 func (t *Trimmer) advance(b *batch.Batch, state *trimState) (steps int) {
 	id := state.sweep.Feed
 	t.found, steps = t.cfg.Machine.Unneeded(&state.sweep, sweepTurn, t.found[:0])
@@ -214,14 +220,14 @@ func (t *Trimmer) advance(b *batch.Batch, state *trimState) (steps int) {
 	return steps
 }
 
-// shorten returns the part of x up to a seq, which may be empty. x has no holes.
+// shorten returns the part of x up to the seq through. The result may be empty. x must have no holes.
 func (t *Trimmer) shorten(feed uint64, x shard.Range, through uint64) (shard.Range, error) {
 	if x.From > through {
 		return shard.Range{}, nil
 	}
 	end, err := t.cfg.Machine.PositionAt(feed, through)
 	x.Through = through
-	// If x has no message after that seq, the position may be beyond a hole that follows x.
+	// If x has no message after through, PositionAt may have returned a position beyond a hole that follows x.
 	if end.Totals.Messages < x.After.Messages {
 		x.After = end.Totals
 	}

@@ -14,13 +14,14 @@ type UploadSpace struct {
 	Free uint64 // bytes that can still be written before publishers are throttled or refused
 }
 
-// UploadLimiter keeps uploads from filling the disk (G15). They belong to no backlog yet, so no limit applies to them,
-// and a client may take hours to finish one.
+// UploadLimiter keeps uploads from filling the disk (G15). An upload belongs to no backlog yet, so no retention limit applies,
+// and a client may take hours to finish the upload.
 //
-// Uploads may grow until they are as large as the space that remains, so they take about half of it. Beyond that, a user
-// may still have a small part in each shard, so that one user's uploads do not shut out the large messages of others.
+// Uploads may grow until they are as large as the remaining free space, so they can take about half of the space. Beyond that
+// point, each user still has a small allowance in each shard, so that one user's uploads do not block the large messages of other
+// users. For example, with 3 GiB of uploads, 2 GiB free and 8 shards, the allowance is 128 MiB.
 //
-// Only the leader knows the users. A new one learns of each upload's user with its next part.
+// Only the leader knows the user of each upload. A new leader learns the user from the upload's next part.
 type UploadLimiter struct {
 	machine    *shard.Machine
 	shardCount uint32
@@ -28,12 +29,12 @@ type UploadLimiter struct {
 
 	users map[shard.UploadID]string
 
-	// For the batch.
-	space *UploadSpace  // may be nil
-	held  account.Tally // bytes in this shard
+	// Measure sets these fields for each batch.
+	space *UploadSpace  // nil if there is no bound
+	held  account.Tally // by user, the bytes of the uploads in this shard
 }
 
-// NewUploadLimiter returns the limiter of one of shardCount shards. survey returns the space, or nil for no bound.
+// NewUploadLimiter returns the limiter for one of shardCount shards. survey returns the latest UploadSpace, or nil for no bound.
 func NewUploadLimiter(m *shard.Machine, shardCount uint32, survey func() *UploadSpace) *UploadLimiter {
 	return &UploadLimiter{machine: m, shardCount: shardCount, survey: survey}
 }
@@ -51,7 +52,7 @@ func (l *UploadLimiter) Measure() {
 	}
 }
 
-// smallPart returns the bytes that a user may always have in this shard. In all shards they add up to half of the free space.
+// smallPart returns the bytes that a user may always upload to this shard. Over all shards, that is half of the free space.
 func (l *UploadLimiter) smallPart() uint64 {
 	return l.space.Free / 2 / uint64(max(l.shardCount, 1))
 }

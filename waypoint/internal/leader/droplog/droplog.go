@@ -1,13 +1,14 @@
-// Package droplog bounds the dropped messages that subscriptions keep, and redelivers them (G17).
+// Package droplog bounds the dropped messages that subscriptions keep, and redelivers these messages on request (G17).
 //
-// The state machine logs every drop, and keeps its messages unless the cause or the limits rule that out; see
-// shard/drops.go. A message stops being kept in one of three ways:
+// The state machine logs every drop, and keeps the dropped messages recoverable unless the cause or the limits rule that out; see
+// shard/drops.go. The drop log consists of drop extents: consecutive drops with the same cause and state. To save memory, a log
+// can fold extents, which keeps only their totals. A message stops being recoverable in one of three ways:
 //
-//   - The Pruner erases it, because it is too old or takes too much space.
+//   - The Pruner erases the message, because it is too old or takes too much space.
 //   - The Redeliverer appends a copy to the backlog.
-//   - An operator purges it; see Erase.
+//   - An operator purges the message; see Erase.
 //
-// The trimmer then deletes it. All methods belong to the loop.
+// The disk.Trimmer then deletes the message. All methods must be called on the leader's loop.
 package droplog
 
 import (
@@ -30,7 +31,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Config is what the components of one epoch need. All fields are required.
+// Config configures the Pruner and the Redeliverer of one epoch. All fields are required.
 type Config struct {
 	Machine      *shard.Machine
 	Raft         clustertime.Clock
@@ -39,9 +40,9 @@ type Config struct {
 	CommandBytes int              // the usual bound on the size of a command
 	Log          *slog.Logger
 
-	Allowance func() *Allowance              // nil for no bound
+	Allowance func() *Allowance              // returns nil for no bound
 	Quota     func(user string) uint64       // the bytes that each subscription of a user may keep
-	Reserved  func(feed uint64) shard.Totals // what prepared transactions will store
+	Reserved  func(feed uint64) shard.Totals // the messages that prepared transactions will store
 
 	// ReadVerified runs read off the loop once a quorum has confirmed the leadership, and passes any error to reply.
 	ReadVerified func(reply func(proto.Message, error), read func() error)
@@ -51,20 +52,22 @@ type Config struct {
 	Dispatch ingest.Dispatch
 }
 
-// Allowance is what all drop logs of a shard may take. It is immutable.
+// Allowance is the disk space and memory that all drop logs of a shard may use together. It is immutable.
 type Allowance struct {
-	Bytes                             uint64 // of kept messages on disk
-	RecoverableExtents, ClosedExtents uint64 // in memory; see shard.DropUsage
-	SpareExtents                      uint64 // how many recoverable runs can be added before any log of the node has to fold one
-	DiskIsLow                         bool   // copies could make a quorum short of disk, which would limit the backlogs of others
+	Bytes                             uint64 // disk space for recoverable messages
+	RecoverableExtents, ClosedExtents uint64 // extents in memory; a closed extent is no longer recoverable
+	// SpareExtents is how many recoverable extents can be added before any drop log of the node has to fold such an extent.
+	SpareExtents uint64
+	// DiskIsLow means that redelivered copies could leave a quorum low on disk space, which would limit other users' backlogs.
+	DiskIsLow bool
 }
 
 var unbounded = &Allowance{Bytes: math.MaxUint64, RecoverableExtents: math.MaxUint64, ClosedExtents: math.MaxUint64, SpareExtents: math.MaxUint64}
 
 func (c *Config) allowance() *Allowance { return cmp.Or(c.Allowance(), unbounded) }
 
-// Erase makes the batch erase the messages that an operator's request names, if it asks for that. It returns how many of
-// them are kept from earlier drops. The error is that of a read.
+// Erase adds an operation to the batch that erases the messages named by an operator's request, if req.Erase is set. earlier is
+// how many of these messages were dropped earlier and are still recoverable. An error means that a read has failed.
 func Erase(m *shard.Machine, b *batch.Batch, cur *shard.Cursor, req *pb.DropMessagesRequest) (earlier uint64, err error) {
 	if !req.Erase {
 		return 0, nil

@@ -13,32 +13,33 @@ import (
 )
 
 const (
-	// roundTimePerLog spaces out the rounds. There is one in every tick up to 800 drop logs, and one in 2.5 s with 10,000.
+	// roundTimePerLog spaces out the rounds. With up to 800 drop logs, a round runs in every tick; with 10,000, every 2.5 s.
 	roundTimePerLog = 250 * time.Microsecond
 	// roundsPerAgeCheck is how often a round also looks for messages that are too old, which takes a read for each log.
 	roundsPerAgeCheck = 10
-	// warningInterval is how often the log repeats that a subscription's kept messages are erased early.
+	// warningInterval is how often the leader repeats the warning that a subscription's recoverable messages are erased early.
 	warningInterval = time.Minute
 )
 
-// Pruner holds the drop logs within their bounds. It works in rounds: Tick measures all logs and lists those that need a
-// change, and Collect adds the changes to as many batches as that takes.
+// Pruner keeps the drop logs within their bounds. It works in rounds: Tick measures all logs and lists the logs that need a
+// change, and Collect adds the changes to as many batches as necessary.
 //
-// A subscription keeps the least of three sizes: its keep-dropped-bytes, its user's quota, and its share of the shard's
-// Allowance. It gives up its oldest overflow first, and failed messages last.
+// A subscription's recoverable messages are limited to the smallest of three sizes: keep-dropped-bytes, the user's quota, and the
+// subscription's share of the shard's Allowance (see fairShares). The Pruner erases the oldest overflow drops first, and failed
+// messages last.
 type Pruner struct {
 	cfg *Config
 
 	pending   []task
 	rounds    int
 	nextRound time.Time
-	diskBytes uint64 // of all kept messages, in the last round
+	diskBytes uint64 // of all recoverable messages, as of the last round
 
-	warned       map[earlyErasure]bool // what has been logged in this warningInterval
-	nextWarnings time.Time             // when that ends
+	warned       map[earlyErasure]bool // the warnings logged in the current warningInterval
+	nextWarnings time.Time             // the end of the current warningInterval
 }
 
-// earlyErasure says that a subscription keeps less than its own limits allow.
+// earlyErasure identifies a warning that a subscription keeps less than its own limits allow.
 type earlyErasure struct {
 	sub      uint64
 	shortage string // "quota", "disk" or "memory"
@@ -47,12 +48,12 @@ type earlyErasure struct {
 // task is the work of a round for one subscription.
 type task struct {
 	sub       uint64
-	keepBytes uint64 // how much it may keep
-	shrink    uint64 // how many runs it must give up
+	keepBytes uint64 // the bytes that may stay recoverable
+	shrink    uint64 // how many extents the drop log must remove, by merging or folding
 	unlogged  bool   // see shard.DropUsage
 }
 
-// NewPruner returns a pruner whose first round is due at once.
+// NewPruner returns a pruner whose first round is due immediately.
 func NewPruner(cfg *Config) *Pruner { return &Pruner{cfg: cfg, warned: map[earlyErasure]bool{}} }
 
 // Tick starts a round if one is due.
@@ -84,7 +85,7 @@ func (p *Pruner) Tick() {
 		}
 		t.shrink = excessExtents(u.ClosedExtents, maxClosed[u.Payer])
 		if excess := excessExtents(u.RecoverableExtents, maxRecoverable[u.Payer]); excess > 0 {
-			t.shrink = u.ClosedExtents + excess // a log folds all of its closed runs first
+			t.shrink = u.ClosedExtents + excess // a drop log folds all closed extents first
 			p.warn(&u, "memory")
 		}
 		switch erasesEarly := u.RecoverableBytes > t.keepBytes && t.keepBytes < u.LimitBytes; {
@@ -100,7 +101,7 @@ func (p *Pruner) Tick() {
 	}
 }
 
-// warn logs that a shortage erases kept messages, unless it has just done so.
+// warn logs that a shortage causes recoverable messages to be erased, at most once per warningInterval.
 func (p *Pruner) warn(u *shard.DropUsage, shortage string) {
 	erasure := earlyErasure{u.Sub, shortage}
 	if p.warned[erasure] {
@@ -114,7 +115,8 @@ func (p *Pruner) warn(u *shard.DropUsage, shortage string) {
 	}
 }
 
-// excessExtents returns how many runs a log must give up. Shrinking visits the whole log, so it makes room for many more.
+// excessExtents returns how many extents a drop log must remove, by merging or folding. Shrinking visits the whole log and should
+// be rare, so the log shrinks to a sixteenth below its share.
 func excessExtents(extents, share uint64) uint64 {
 	if extents <= share {
 		return 0
@@ -122,8 +124,11 @@ func excessExtents(extents, share uint64) uint64 {
 	return extents - share + share/16
 }
 
-// fairShares returns, for each user, the size to which its logs must shrink so that all fit into total. The user who holds
-// the most yields first, starting with its largest log.
+// fairShares returns, for each user, the size to which the user's drop logs must shrink so that all logs fit into total. The user
+// who holds the most is cut first, starting with that user's largest log.
+//
+// For example, total is 100, user A has logs of sizes 10 and 90, and user B has a log of size 30. B keeps everything. That leaves
+// 70 for A, whose larger log must shrink to 60.
 func fairShares(logs []shard.DropUsage, total uint64, size func(*shard.DropUsage) uint64) map[string]uint64 {
 	sizes := map[string][]uint64{}
 	held := map[string]uint64{}
@@ -143,7 +148,7 @@ func fairShares(logs []shard.DropUsage, total uint64, size func(*shard.DropUsage
 	return shares
 }
 
-// ceiling returns the highest size to which sizes can be cut so that they add up to at most total. It sorts sizes.
+// ceiling returns the highest cap on the elements of sizes that keeps their sum within total. It sorts sizes in place.
 func ceiling(sizes []uint64, total uint64) uint64 {
 	slices.Sort(sizes)
 	for i, size := range sizes {
@@ -155,7 +160,7 @@ func ceiling(sizes []uint64, total uint64) uint64 {
 	return math.MaxUint64
 }
 
-// Collect continues the round.
+// Collect adds the round's pending changes to the batch, until the scan budget is exhausted.
 func (p *Pruner) Collect(b *batch.Batch) {
 	if len(p.pending) == 0 {
 		return
@@ -171,7 +176,7 @@ func (p *Pruner) Collect(b *batch.Batch) {
 		ranges := p.findErasable(b, &budget, &cur, t.keepBytes)
 		if len(ranges) > 0 || t.shrink > 0 || t.unlogged {
 			b.EditDrops(shard.EditDrops{Sub: t.sub, Ranges: ranges, Shrink: t.shrink})
-			budget.Charge(batch.RangesBytes(int(t.shrink))) // applying it takes as long as that many ranges
+			budget.Charge(batch.RangesBytes(int(t.shrink))) // applying Shrink takes as long as that many ranges
 		}
 		if budget.Exhausted() {
 			if len(ranges) > 0 {
@@ -183,7 +188,7 @@ func (p *Pruner) Collect(b *batch.Batch) {
 	}
 }
 
-// findErasable returns the kept messages that exceed keepBytes or are too old, as far as the budget lasts.
+// findErasable returns the recoverable messages that exceed keepBytes or are too old. It stops when budget is exhausted.
 func (p *Pruner) findErasable(b *batch.Batch, budget *batch.ScanBudget, cur *shard.Cursor, keepBytes uint64) (ranges []shard.Range) {
 	drops := message.NewDrops(p.cfg.Machine, p.cfg.Raft, cur, nil)
 	finder := &message.Finder{Machine: p.cfg.Machine, Log: p.cfg.Log, Cache: &b.Searches, Feed: cur.Feed, Applied: math.MaxUint64}
@@ -193,7 +198,7 @@ func (p *Pruner) findErasable(b *batch.Batch, budget *batch.ScanBudget, cur *sha
 			x := extent.Range
 			switch {
 			case !drops.IsRetained(&extent), excess >= x.Totals().Bytes:
-				// All of the run goes.
+				// Erase the whole extent.
 			case excess > 0:
 				last, _ := finder.First(x, message.Target{Bytes: x.Before.Bytes + excess})
 				x = prefixThrough(x, &last)
@@ -210,7 +215,7 @@ func (p *Pruner) findErasable(b *batch.Batch, budget *batch.ScanBudget, cur *sha
 				return ranges
 			}
 			if x.After != extent.After {
-				break // the later messages of the tier are newer than one that stays
+				break // the tier's later messages are newer than a message that stays
 			}
 		}
 	}
@@ -234,7 +239,7 @@ func (p *Pruner) outdatedPrefix(finder *message.Finder, cur *shard.Cursor, x sha
 		return x
 	}
 	if expired.Next == now {
-		p.rounds = 0 // the search has stopped early, so the next round continues it
+		p.rounds = 0 // the search has stopped early, so the next round must check ages again
 	}
 	return prefixThrough(x, &expired.Last)
 }
@@ -247,7 +252,7 @@ func prefixThrough(x shard.Range, last *message.Message) shard.Range {
 	return shard.Range{From: x.From, Through: last.Seq, Before: x.Before, After: last.After}
 }
 
-// Applied has the messages trimmed that any component of the batch has stopped keeping.
+// Applied makes the trimmer watch each feed in which the batch has edited a drop log, whichever component added the edit.
 func (p *Pruner) Applied(b *batch.Batch) {
 	for i := range b.Cmd.EditDrops {
 		if feed, ok := p.cfg.Machine.FeedOf(b.Cmd.EditDrops[i].Sub); ok {
@@ -256,7 +261,8 @@ func (p *Pruner) Applied(b *batch.Batch) {
 	}
 }
 
-// Shortage returns the bound, other than its own limits, that a subscription's kept messages have reached: "quota", "disk" or "".
+// Shortage returns the bound that a subscription's recoverable messages have reached, apart from the subscription's own limits:
+// "quota", "disk", or "" for none.
 func (p *Pruner) Shortage(cur *shard.Cursor) string {
 	switch quota := p.cfg.Quota(cur.Payer); {
 	case !cur.Limits.KeepsDropped():

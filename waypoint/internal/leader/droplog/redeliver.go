@@ -18,20 +18,22 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Redeliverer appends copies of kept messages to their subscription's backlog. It reads a page off the loop. One command
-// then stores the copies that fit, marks their originals, and drops the copies from the topic's other subscriptions.
+// Redeliverer appends copies of recoverable messages to the backlog that dropped them. It reads a page of originals off the loop.
+// A single command then stores the copies that fit, marks the originals as redelivered, and drops the copies from the feed's
+// other subscriptions. For example, if a page has 100 messages and the backlog has room for 60, the command stores 60 copies, and
+// the response names the 61st message as the start of the next request.
 //
-// Publishing the copies, as a requeue of dead letters does, was rejected. The originals would be marked in a later
-// command, so a failover in between would need deduplication, and a refused copy could be overtaken.
+// Publishing the copies, as a requeue of dead letters does, was rejected. The originals would be marked in a later command, so a
+// failover between the two commands would need deduplication, and later copies could overtake a refused copy.
 type Redeliverer struct {
 	cfg *Config
 
-	pending  []*page // read, and waiting for a batch
+	pending  []*page // pages that have been read, and wait for a batch
 	proposed *page
 	hadTurn  bool // the last batch that could take publishes took a page instead
 
-	allowance *Allowance // the latest
-	splits    uint64     // the runs that were split since it was measured
+	allowance *Allowance // the latest allowance
+	splits    uint64     // the extents that were split since allowance was measured
 }
 
 // page is one pb.RedeliverRequest in progress.
@@ -41,7 +43,7 @@ type page struct {
 	response  *pb.RedeliverResponse
 	originals []shard.Message
 
-	// Set when it joins a batch.
+	// Set when the page joins a batch.
 	copies limiter.FeedAppend
 	feed   ingest.Feed
 }
@@ -85,8 +87,8 @@ func (r *Redeliverer) cursorOf(p *page) (shard.Cursor, bool) {
 	return cur, true
 }
 
-// read finds the originals of a page, as far as they would fit now. A dry run counts them, and also those that
-// do not fit. It runs off the loop.
+// read finds the originals of a page, up to the first message whose copy would not fit into the backlog. A dry run only counts
+// the messages, including the messages that do not fit. read runs off the loop.
 func (r *Redeliverer) read(p *page, cur *shard.Cursor) error {
 	search, err := message.NewSearch(r.cfg.Machine, p.req.Selector)
 	if err != nil {
@@ -104,7 +106,7 @@ func (r *Redeliverer) read(p *page, cur *shard.Cursor) error {
 		case needsPayload && !search.Read(m):
 			// The selector does not match.
 		case cur.Limits.MaxBytes != 0 && totals.Bytes > cur.Limits.MaxBytes:
-			// It would never fit, and must not hold up the others.
+			// The message would never fit, and must not block the later messages.
 			p.response.TooLarge++
 		case p.req.DryRun:
 			p.count(totals)
@@ -132,14 +134,15 @@ func (p *page) count(size shard.Totals) {
 	p.response.Bytes += size.Bytes
 }
 
-// fits reports whether a backlog has room for a copy of the given size. If not, it records why. Messages in flight count,
-// because they would push others out if they were returned.
+// fits reports whether a backlog has room for a copy of the given size. If not, fits records the cause in the response. Messages
+// in flight count, because they would evict other messages if a consumer returned them.
 func (p *page) fits(cur *shard.Cursor, backlog, size shard.Totals) bool {
 	filled := backlog.Add(size)
 	limits := cur.SizeLimits()
 	switch {
 	case backlog.Messages == 0:
-		// An empty backlog takes any message, or one of more than half the limit could wait forever.
+		// LeaveRoom and the low mark do not apply to an empty backlog. Otherwise a large message, such as one of more than half
+		// the limit, could wait forever.
 	case p.req.LeaveRoom:
 		filled = filled.Add(filled)
 	case cur.Limits.Overflow == model.OverflowReject, cur.Limits.Overflow == model.OverflowSuspend:
@@ -162,8 +165,8 @@ func (p *page) fits(cur *shard.Cursor, backlog, size shard.Totals) bool {
 	return false
 }
 
-// Collect adds the next page to the batch, and reports whether there was one. The batch must then take no publishes, and
-// must not change subscriptions. Waiting publishes get every other batch.
+// Collect adds the next page to the batch, and reports whether a page was added. The batch must then take no publishes, and must
+// not change subscriptions. If publishesWait is set, Collect leaves every other batch to the publishes.
 func (r *Redeliverer) Collect(b *batch.Batch, publishesWait bool) bool {
 	yields := r.hadTurn && publishesWait
 	for !yields && r.proposed == nil && len(r.pending) > 0 {
@@ -178,7 +181,7 @@ func (r *Redeliverer) Collect(b *batch.Batch, publishesWait bool) bool {
 	return r.hadTurn
 }
 
-// propose adds the copies of a page to the batch, or responds if there are none.
+// propose adds the copies of a page to the batch, or responds at once if nothing can be copied.
 func (r *Redeliverer) propose(b *batch.Batch, p *page, cur *shard.Cursor) {
 	if r.cfg.allowance().DiskIsLow {
 		p.response.Full = model.CauseDisk.String()
@@ -243,24 +246,25 @@ func (r *Redeliverer) propose(b *batch.Batch, p *page, cur *shard.Cursor) {
 	r.proposed = p
 }
 
-// splitsExtent reports whether redelivering a message leaves recoverable messages on both sides of it in its run. The drop
-// log then needs memory for one more recoverable run. previous is the last message that the same command redelivers, if any.
+// splitsExtent reports whether redelivering original leaves recoverable messages on both sides of it in its extent. The drop log
+// then needs memory for one more recoverable extent. previous is the last message that the same command redelivers, if any.
 //
-//	run         1 2 3 4 5
-//	original    1           shortens the run, as does 5
-//	original        3       splits it into 1-2 and 4-5
+//	extent      1 2 3 4 5
+//	original    1           shortens the extent, as does 5
+//	original        3       splits the extent into 1-2 and 4-5
 //	then              4     only shortens 4-5
 //
-// It compares totals, because neighbors in a topic need not have consecutive seqs.
+// splitsExtent compares totals, because neighbors in a feed need not have consecutive seqs.
 func splitsExtent(original, extent, previous shard.Range) bool {
 	isFirst := original.Before == extent.Before
 	isLast := original.After == extent.After
-	// The log does not show this command yet. Once it does, what is left of the run starts after previous.
+	// The drop log does not reflect this command yet. After the command, the rest of the extent starts after previous.
 	becomesFirst := original.Before == previous.After
 	return !isFirst && !isLast && !becomesFirst
 }
 
-// takeSpareExtent counts a run that is split, and reports whether that is possible without folding kept messages anywhere.
+// takeSpareExtent counts the split of an extent, and reports whether the split is possible without making any drop log fold
+// recoverable messages.
 func (r *Redeliverer) takeSpareExtent() bool {
 	if latest := r.cfg.allowance(); latest != r.allowance {
 		r.allowance = latest
@@ -280,9 +284,9 @@ func erasedBy(b *batch.Batch, sub uint64) (ranges []shard.Range) {
 	return ranges
 }
 
-// copyOf returns the operation that copies a message. The copy has what remains of its TTL and its delivery delay.
+// copyOf returns the operation that copies a message. The copy gets the remainder of the original's TTL and delivery delay.
 func (r *Redeliverer) copyOf(m *shard.Message, sub uint64) shard.Redeliver {
-	// Unconfirmed downtime must count now, because it will not count for a message that is stored after it.
+	// The age must include unconfirmed downtime, because that downtime will never count for a copy that is stored afterward.
 	age := r.cfg.Raft.Timeline().AssumeConfirmed().Age(m.Time, r.cfg.Raft.Now())
 	op := shard.Redeliver{
 		Original: m.Range(), Address: m.Address, Expiry: m.Expiry, Group: m.Group, Payload: m.Payload,
@@ -302,7 +306,7 @@ func (r *Redeliverer) copyOf(m *shard.Message, sub uint64) shard.Redeliver {
 // Applied passes the batch's copies on to dispatch, and responds.
 func (r *Redeliverer) Applied(res *shard.Result) {
 	p := r.proposed
-	// A fault may have shifted the positions. It ends the epoch, which fails the request.
+	// After a fault, the predicted positions may be wrong. The fault ends the epoch, and FailAll then fails the request.
 	if p == nil || len(res.Faults) > 0 {
 		return
 	}
@@ -312,7 +316,7 @@ func (r *Redeliverer) Applied(res *shard.Result) {
 		p.feed.Append(m)
 	}
 	r.cfg.Dispatch.Grew(p.copies.ID)
-	r.cfg.Trimmer.Watch(p.copies.ID) // for the originals
+	r.cfg.Trimmer.Watch(p.copies.ID) // the originals can be deleted
 	p.count(p.copies.Added)
 	r.respond(p)
 }

@@ -11,12 +11,13 @@ import (
 
 // publishesApplied acknowledges the batch's publishes and passes the stored messages on to dispatch.
 func (in *Ingest) publishesApplied(b *batch.Batch, res *shard.Result) {
-	// Each session gets one acknowledgement, which covers all of its items and lists those that were not simply stored.
+	// Each session gets one acknowledgment, which covers all of the session's items. Refused and unmatched items are listed as
+	// exceptions.
 	var payloads message.Arena
 	acks := map[*Stream]*rpc.PublishAck{}
 	var s *Stream
-	var ack *rpc.PublishAck // of s
-	next := 0               // in the command
+	var ack *rpc.PublishAck // the acknowledgment for s
+	next := 0               // the index in b.Cmd.Publish
 	for i := range in.proposedPublishes {
 		p := &in.proposedPublishes[i]
 		op := &b.Cmd.Publish[next]
@@ -29,8 +30,8 @@ func (in *Ingest) publishesApplied(b *batch.Batch, res *shard.Result) {
 		}
 		next++
 		if p.stream == nil {
-			// This is a part that was prepared earlier. It is not an item of a stream, so it has no number to
-			// acknowledge.
+			// This is a transaction's part that was prepared earlier. The part is not an item of a stream, so there is no number
+			// to acknowledge.
 			continue
 		}
 		if p.stream != s {
@@ -47,7 +48,7 @@ func (in *Ingest) publishesApplied(b *batch.Batch, res *shard.Result) {
 			if stored {
 				in.cacheStored(p, op, result, res.Time, &payloads)
 			}
-			// A message from an external broker can be stored and still unmatched, as when only a history has it.
+			// A message from an external broker can be stored and still be unmatched, for example if only a history stores it.
 			if p.isUnmatched(stored) {
 				// An exception without a refusal leaves the outcome to the router's non-durable receivers.
 				ack.Exceptions = append(ack.Exceptions, rpc.PublishException{StreamSeq: p.item.StreamSeq})
@@ -55,7 +56,7 @@ func (in *Ingest) publishesApplied(b *batch.Batch, res *shard.Result) {
 		case shard.StatusDuplicate, shard.StatusTransaction, shard.StatusNotice: // acknowledged as stored
 		case shard.StatusRefused:
 			refusal := &pb.Refusal{Condition: rpc.OverLimit, Reason: uint32(model.ReasonCanceled)}
-			// The operation has none if the router canceled the publish, or if the state machine refused it.
+			// op.Refusal is nil if the router canceled the publish, or if the state machine refused it.
 			if op.Refusal != nil {
 				refusal = op.Refusal
 			}
@@ -80,9 +81,9 @@ func (in *Ingest) publishesApplied(b *batch.Batch, res *shard.Result) {
 	}
 }
 
-// cacheStored appends a stored message to the cache of each of its topics.
+// cacheStored appends a stored message to the cache of each feed that stores the message.
 func (in *Ingest) cacheStored(p *publish, op *shard.StreamPublish, result *shard.PublishResult, storedAt int64, payloads *message.Arena) {
-	// result.FilteredFeeds is p.into without the unfiltered topic, in the same order.
+	// result.FilteredFeeds is p.into without the unfiltered feed, in the same order.
 	selected := result.FilteredFeeds
 	var payload []byte
 	for _, t := range p.into {
@@ -102,7 +103,7 @@ func (in *Ingest) cacheStored(p *publish, op *shard.StreamPublish, result *shard
 		m.Shared = len(p.into) > 1
 		m.Address = t.view.Recorded(op.Address)
 		if t.feed.HasLinks() {
-			// Only a topic with links caches payloads. All topics of the message share one copy.
+			// Only a feed with links caches payloads. All feeds of the message share one copy.
 			if payload == nil {
 				payload = payloads.Copy(p.item.Payload)
 			}

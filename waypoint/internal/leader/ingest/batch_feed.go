@@ -10,33 +10,33 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// batchFeed is a topic that the publishes of a batch may be stored in. Its id is 0 if it has no subscription.
+// batchFeed is a feed in which the publishes of a batch may be stored. Its ID is 0 if the feed has no subscription.
 type batchFeed struct {
 	limiter.FeedAppend
 	view           shard.View
 	cursors        int
-	largestMessage uint64        // see shard.Topic.LargestMessage
-	feed           Feed          // nil until the batch stores something in it
-	selector       *feedSelector // nil until it is needed
-	offered        shard.Totals  // of all publishes that match it, whether or not they are admitted
-	recordBytes    uint64        // the part of added that is not payload
-	refusal        *pb.Refusal   // of all publishes, because a subscription has reached its limit
-	shareUsed      uint64        // the largest backlog to which ingest.diskShare applies, in bytes
-	hasShare       bool          // there is such a backlog
+	largestMessage uint64        // see shard.Feed.LargestMessage
+	feed           Feed          // nil until the batch stores a message in the feed
+	selector       *feedSelector // nil until first needed
+	offered        shard.Totals  // all publishes that match the feed, whether or not they are admitted
+	recordBytes    uint64        // the part of Added that is not payload
+	refusal        *pb.Refusal   // applies to all publishes, because a subscription has reached its limit
+	shareUsed      uint64        // the largest backlog to which Ingest.diskShare applies, in bytes
+	hasShare       bool          // Ingest.diskShare applies to some backlog of the feed
 	near           limiter.Near
-	quotas         []quota // for near.Reject
+	quotas         []quota // the subscriptions of near.Reject that each publish is checked against
 	slackQuotas    []quota // the rest of near.Reject; see splitQuotas
-	hasTargeted    bool    // a publish for only some subscriptions is offered
-	firstOffer     int     // the index in ingest.proposedPublishes of the first publish or part that is offered
+	hasTargeted    bool    // some offered publish is for only a subset of the subscriptions
+	firstOffer     int     // the index in Ingest.proposedPublishes of the first offered publish or part
 	keys           batchKeys
-	ageLimit       *shard.AgeLimit // nil until it is needed; see ingest.ageLimitFor
+	ageLimit       *shard.AgeLimit // nil until first needed; see Ingest.ageLimitFor
 	withRoom       *shard.Cursor   // the subscription that had room for the last message from a broker; see admitFromBroker
 
-	byName     map[subscriptionName]uint64 // its subscriptions; nil until offerEcho needs them
-	ruleQuotas map[uint64]*quota           // by subscription with last-value; nil until hasRoom needs them
+	byName     map[subscriptionName]uint64 // the feed's subscriptions; nil until offerEcho needs the map
+	ruleQuotas map[uint64]*quota           // by subscription with last-value; nil until hasRoom needs the map
 
-	// Only for the topic without a selector.
-	selected         []*batchFeed  // the address's topics with a selector or a matching pattern
+	// The remaining fields are used only in an address's unfiltered feed, which has no selector or pattern.
+	selected         []*batchFeed  // the address's feeds with a selector or a matching pattern
 	producer, scoped model.Digest  // the last argument and result of scopeProducer
 	self             [1]*batchFeed // backs asSlice
 	selectedLoaded   bool
@@ -56,7 +56,7 @@ func (t *batchFeed) asSlice() []*batchFeed {
 // hasSubscription reports whether t's address has any subscription, with or without a selector or a pattern.
 func (t *batchFeed) hasSubscription() bool { return t.ID != 0 || len(t.selected) > 0 }
 
-// find returns the address's topic with the given ID, which must exist.
+// find returns the address's feed with the given ID, which must exist.
 func (t *batchFeed) find(id uint64) *batchFeed {
 	for _, s := range t.selected {
 		if s.ID == id {
@@ -66,10 +66,10 @@ func (t *batchFeed) find(id uint64) *batchFeed {
 	return t
 }
 
-// batchFeeds holds the topics of one batch. Several addresses can share the topic of a pattern.
+// batchFeeds holds the feeds of one batch. Several addresses can share the feed of a pattern.
 type batchFeeds map[shard.View]*batchFeed
 
-// feedsOn returns an address's unfiltered topic, which refers to its other topics. It adds them to the batch.
+// feedsOn adds all feeds of an address to the batch. It returns the unfiltered feed, whose field selected lists the other feeds.
 func (in *Ingest) feedsOn(feeds batchFeeds, address string) *batchFeed {
 	t := in.unfilteredFeed(feeds, address)
 	if !t.selectedLoaded {
@@ -79,24 +79,24 @@ func (in *Ingest) feedsOn(feeds batchFeeds, address string) *batchFeed {
 			t.selected = append(t.selected, in.addFeed(feeds, &filtered[i]))
 			in.work += work.List(filtered[i].Address) + work.List(filtered[i].AllAddresses)
 		}
-		in.work += work.Times(compared, work.Segment) // also for the patterns that do not match
+		in.work += work.Times(compared, work.Segment) // includes the patterns that do not match
 		in.work += work.Times(len(t.selected), work.ViewLookup+work.Address(address))
 	}
 	return t
 }
 
-// unfilteredFeed is feedsOn without looking for the other topics.
+// unfilteredFeed is like feedsOn, but does not look up the address's other feeds.
 func (in *Ingest) unfilteredFeed(feeds batchFeeds, address string) *batchFeed {
 	view := shard.Unfiltered(address)
 	if t := feeds[view]; t != nil {
 		return t
 	}
 	stored, _ := in.cfg.Machine.FindFeed(view)
-	stored.View = view // even if it does not exist
+	stored.View = view // even if the feed does not exist
 	return in.addFeed(feeds, &stored)
 }
 
-// addFeed adds a topic to the batch, unless it is there already.
+// addFeed returns the batchFeed for a stored feed, and adds it to the batch if necessary.
 func (in *Ingest) addFeed(feeds batchFeeds, stored *shard.Feed) *batchFeed {
 	t := feeds[stored.View]
 	if t == nil {
@@ -119,7 +119,7 @@ func (in *Ingest) loadLimits(b *batch.Batch, t *batchFeed) {
 	}
 	reserved := in.transactions.reserved[t.ID]
 	t.near = in.limiter.FindNearLimit(t.ID, t.Head.Totals.Add(t.offered).Add(reserved))
-	var withLastValue []quota // each grows differently, so splitQuotas cannot leave any out
+	var withLastValue []quota // these backlogs grow at different rates, so splitQuotas must not omit any
 	for i := range t.near.Reject {
 		cur := &t.near.Reject[i]
 		q := quota{cur: cur, backlog: b.Remaining(cur.Sub, cur.Backlog).Add(reserved), updates: in.cfg.LastValues.Forecast(b, cur)}
@@ -129,14 +129,15 @@ func (in *Ingest) loadLimits(b *batch.Batch, t *batchFeed) {
 			t.quotas = append(t.quotas, q)
 		}
 	}
-	if !t.hasTargeted { // otherwise the backlogs grow differently
+	if !t.hasTargeted { // targeted publishes make the backlogs grow at different rates
 		t.quotas, t.slackQuotas = splitQuotas(t.quotas)
 	}
 	t.quotas = append(t.quotas, withLastValue...)
 }
 
-// chargeLimits counts each topic's subscriptions near a limit toward the turn of its first publisher. They do not count
-// toward the batch: it visits them once, however many messages it has.
+// chargeLimits charges the work of visiting a feed's near-limit subscriptions to the turn of the feed's first publisher. This
+// work does not count toward work.MaxBatch, because a batch visits the subscriptions only once, regardless of the number of
+// messages.
 func (in *Ingest) chargeLimits() {
 	visits := map[rpc.Publisher]int{}
 	for _, t := range in.proposedFeeds {
@@ -157,7 +158,8 @@ func (in *Ingest) chargeLimits() {
 	}
 }
 
-// queueOn returns the queue of an address, or 0. The search visits all of its subscriptions, so a batch does it only once.
+// queueOn returns the subscription ID of the queue on t's address, or 0. The search visits all subscriptions of the address, so
+// the result is cached for the batch.
 func (in *Ingest) queueOn(t *batchFeed) uint64 {
 	if !t.queueLoaded {
 		t.queueLoaded = true

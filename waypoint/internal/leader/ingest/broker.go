@@ -14,19 +14,22 @@ import (
 
 // Messages from external brokers.
 //
-// A broker rule with the mode in moves a whole backlog as fast as it can, and the broker keeps what the rule does not
-// take. So it takes a message only for a queue, a lasting subscription or a non-durable receiver. A history, a reader
-// of it and a removed subscription lose their messages without anyone's action. They get a copy of what is taken, but
-// are no reason to take it. With model.BrokerRule.DiscardUnmatched the rule also takes the other messages, while the
-// address has a lasting subscription or a history.
+// A broker rule with the mode "in" moves a whole backlog as fast as possible, and the broker keeps the messages that the rule
+// does not take. The rule therefore takes a message only for a queue, a durable subscription or a non-durable receiver. A
+// history, a reader of a history and a removed subscription do not count as durable, because they lose their messages
+// automatically. They get a copy of each message that is taken, but are no reason to take a message. With
+// model.BrokerRule.DiscardUnmatched, the rule also takes unmatched messages, as long as the address has a durable subscription or
+// a history.
 //
-// A message also waits while every lasting subscription that selects it is full. If one has room, the message is stored
-// and the others apply their overflow, because a full backlog must cost other subscribers nothing (G6).
+// A message also waits while every durable subscription that selects it is full. If any of these subscriptions has room, the
+// message is stored and the full subscriptions apply their overflow mode, because a full backlog must not affect other
+// subscribers (G6). For example, with two drop-oldest backlogs whose max-messages are 100 and 1,000, the rule takes 1,000
+// messages, and the smaller backlog drops 900. Message 1,001 is retried every 200 ms until a consumer makes room.
 //
-// A message waits for room by being deferred (see package work); each rule is an rpc.Publisher of its own. After a
-// refusal the rule's later messages could pass it, and non-durable receivers would get a copy of every attempt. A
-// message that no one wants is refused, because only another attempt through the router can reach a receiver that
-// attaches later.
+// The leader makes a message wait for room by deferring it (see package work); each rule is a separate rpc.Publisher. After a
+// plain refusal, the rule's later messages could overtake the message, and non-durable receivers would get a copy of every
+// attempt. A message that has no recipient at all is refused, because only another attempt through the router can reach a
+// receiver that attaches later.
 
 // roomRetryDelay is how long a message from a broker waits before the leader looks for room again.
 const roomRetryDelay = 200 * time.Millisecond
@@ -40,15 +43,15 @@ func (p *publish) followsDeferredBrokerMessage() bool {
 	return p.isFromBroker() && p.stream.turns.IsDeferring(p.item.Publisher())
 }
 
-// admitFromBroker returns nil if the operation for a message from a broker may go ahead. Otherwise it defers the
-// message and those behind it, or refuses it.
+// admitFromBroker returns nil if op, the operation for a message from a broker, may proceed. Otherwise the result either refuses
+// the message, or defers the message and the rule's later messages.
 func (in *Ingest) admitFromBroker(b *batch.Batch, p *publish, op *shard.StreamPublish) *pb.Refusal {
 	var tooLarge *pb.Refusal
 	var full *shard.Cursor // a subscription that may have room later
 	removed := ""          // the name of a removed subscription that selects the message
 	for _, t := range p.into {
 		size := p.sizeIn(t)
-		// The subscription that took the previous message probably takes this one too, which saves the search.
+		// The subscription that had room for the previous message probably still has room, which saves the search.
 		if t.withRoom != nil && in.hasRoom(b, t, t.withRoom, p) {
 			return nil
 		}
@@ -69,7 +72,7 @@ func (in *Ingest) admitFromBroker(b *batch.Batch, p *publish, op *shard.StreamPu
 			}
 		}
 	}
-	// No lasting subscription can take the message now.
+	// No durable subscription can take the message at the moment.
 	switch {
 	case full != nil:
 		p.stream.turns.StartDeferring(p.item.Publisher())
@@ -77,10 +80,11 @@ func (in *Ingest) admitFromBroker(b *batch.Batch, p *publish, op *shard.StreamPu
 	case tooLarge != nil:
 		return tooLarge
 	case p.item.DiscardUnmatched && in.hasDurableOrHistory(p.feed):
-		// No lasting subscription selects the message, and the rule is set to take such messages anyway.
+		// No durable subscription selects the message, and the rule is set to take such messages anyway.
 		return nil
 	case p.item.HasReceiver:
-		// The receiver may yet decline the message, or leave. The broker then sends it again, which is no duplicate.
+		// The receiver may still decline the message, or detach. The broker then resends the message, which must not be treated
+		// as a duplicate.
 		p.receiversDecide = true
 		op.Key = nil
 		return nil
@@ -88,7 +92,7 @@ func (in *Ingest) admitFromBroker(b *batch.Batch, p *publish, op *shard.StreamPu
 	return &pb.Refusal{Condition: string(amqp.ErrCondNotFound), Reason: uint32(model.ReasonUnwanted), Subscription: removed}
 }
 
-// hasDurableOrHistory reports whether the address of t has a history or a lasting subscription, with any selector.
+// hasDurableOrHistory reports whether the address of t has a history or a durable subscription, with any selector.
 func (in *Ingest) hasDurableOrHistory(t *batchFeed) bool {
 	hasDurable := func(t *batchFeed) bool {
 		for _, sub := range in.cfg.Machine.Subscribers(t.ID) {
@@ -109,7 +113,7 @@ func (p *publish) isUnmatched(stored bool) bool {
 	return !stored
 }
 
-// hasRoom reports whether a subscription of t would store a further message of the batch without losing one.
+// hasRoom reports whether cur, a subscription of t, can store p after the batch's earlier messages without dropping a message.
 func (in *Ingest) hasRoom(b *batch.Batch, t *batchFeed, cur *shard.Cursor, p *publish) bool {
 	if cur.Limits.Overflow == model.OverflowReject {
 		return true // checkLimits has admitted the message
@@ -122,7 +126,7 @@ func (in *Ingest) hasRoom(b *batch.Batch, t *batchFeed, cur *shard.Cursor, p *pu
 	if fits || cur.Limits.LastValue != model.On {
 		return fits
 	}
-	// This message and the earlier ones of the batch may be updates, which take no room.
+	// With last-value, p and the batch's earlier messages may replace older messages, and then need no room.
 	if t.ruleQuotas == nil {
 		t.ruleQuotas = map[uint64]*quota{}
 	}

@@ -10,18 +10,20 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// A backlog that drops messages at its disk limit does not grow, but its messages still pass through the log, and their
-// space returns only after a second or two. A fast publisher could fill the disk with this churn alone. So the topics
-// with a disk limit share a rate, beyond which their publishes wait for the next tick.
+// A backlog that drops messages at its disk limit does not grow. The messages still pass through the log, however, and their
+// space is freed only after a second or two. A fast publisher could fill the disk with this churn alone. The feeds with a disk
+// limit therefore share a rate limit, beyond which publishes to these feeds wait for the next tick.
 //
-// The rate is a sixteenth of the volume per second, within these bounds. With the default thresholds, the space between
-// disk.warn and disk.low then lasts four seconds.
+// The rate is a sixteenth of the volume per second, within the bounds below. With the default thresholds, the space between
+// disk.warn and disk.low then lasts four seconds. For example, a volume of 2 GiB has a rate of 128 MiB/s, and 512 MiB between the
+// thresholds.
 const (
-	minChurnRate = 16 << 20 // a full publish stream delays its router's other publishers by a second for each such stream
+	// At this rate, each full publish stream (16 MiB by default) delays its router's other publishers by a second.
+	minChurnRate = 16 << 20
 	maxChurnRate = 256 << 20
 )
 
-// churnPacer paces the publishes to topics with a disk limit.
+// churnPacer paces the publishes to feeds with a disk limit.
 type churnPacer struct {
 	limits    *disk.Limits
 	volume    func() uint64
@@ -36,7 +38,7 @@ func (c *churnPacer) tick() {
 
 func (c *churnPacer) paces(t *batchFeed) bool { return c.limits.Affects(t.ID) }
 
-// charge counts what a batch stores in the paced ones among its topics.
+// charge counts the bytes that a batch stores in paced feeds toward the rate limit.
 func (c *churnPacer) charge(b *batch.Batch, feeds []*batchFeed) {
 	var bytes, records uint64
 	for _, t := range feeds {
@@ -48,7 +50,7 @@ func (c *churnPacer) charge(b *batch.Batch, feeds []*batchFeed) {
 	if bytes == 0 {
 		return
 	}
-	// Topics may share payloads, but each has its own records.
+	// Feeds may share payloads, but each feed has its own records.
 	c.used += min(bytes, uint64(b.Size)+records)
 	rate := min(max(c.volume()/16, minChurnRate), maxChurnRate)
 	c.exhausted = c.used >= rate/uint64(time.Second/loop.TickInterval)
@@ -60,7 +62,7 @@ func (in *Ingest) waitsForChurn(item *rpc.PublishItem, feeds batchFeeds) bool {
 		return false
 	}
 	if item.Transaction {
-		return true // its addresses are not decoded yet
+		return true // the part's addresses are not decoded yet
 	}
 	t := in.feedsOn(feeds, item.Address)
 	return in.churn.paces(t) || slices.ContainsFunc(t.selected, in.churn.paces)

@@ -17,15 +17,15 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Config is what ingest and the transactions of one epoch need. The fields without a comment are as in the leader's
-// Config, with its defaults filled in.
+// Config configures the Ingest and the Transactions of one epoch. The fields without a comment are as in leader.Config, with the
+// defaults filled in.
 type Config struct {
 	Shard      uint32
 	ShardCount uint32
 	Shards     rpc.Caller
 	Machine    *shard.Machine
 	Raft       clustertime.Clock
-	Epoch      *loop.Epoch     // whose goroutine calls all methods
+	Epoch      *loop.Epoch     // all methods are called on the epoch's goroutine
 	Reader     *message.Reader // reads the publishes of prepared parts
 	Log        *slog.Logger
 	Metrics    *metrics.Metrics
@@ -36,7 +36,7 @@ type Config struct {
 	UploadSpace   func() *disk.UploadSpace
 	ShortOfLog    func() bool
 	Volume        func() uint64
-	IsStuck       func(sub uint64) bool // the subscription has dead letters that it has failed to move
+	IsStuck       func(sub uint64) bool // reports whether the subscription has failed to move its dead letters
 	HasSubscriber func(sub uint64) bool
 
 	CommandBytes      int
@@ -47,25 +47,26 @@ type Config struct {
 
 // Dispatch is the side of the leader that sends the stored messages to subscribers.
 type Dispatch interface {
-	// Appending reports that the batch stores messages up to the seq last in a topic. It may add to the batch.
+	// Appending reports that the batch stores messages in a feed, up to the seq last. The implementation may add operations to b.
 	Appending(b *batch.Batch, feed, last uint64) Feed
-	// Grew reports that the batch is applied, and that all of its messages have been appended to the topic.
+	// Grew reports that the batch is applied, and that Feed.Append has been called for all of the feed's new messages.
 	Grew(feed uint64)
 }
 
-// Feed receives the messages of one topic when their batch is applied.
+// Feed receives the new messages of one feed when the batch is applied.
 type Feed interface {
 	// HasLinks reports whether a subscriber is attached, in which case the payloads are worth caching.
 	HasLinks() bool
-	// Append takes ownership of the topic's next message.
+	// Append takes ownership of the feed's next message.
 	Append(m message.Message)
 }
 
 // Deliveries checks the outcomes in a transaction's part against the deliveries of one session.
 type Deliveries interface {
-	// Ready reports whether Check can be called. It cannot while the links of the outcomes may still be attaching.
+	// Ready reports whether Check can be called. The result is false while the links of the outcomes may still be attaching.
 	Ready(outcomes []*pb.TransactionOutcome) bool
-	// Check converts outcomes into settlements. It returns a refusal unless each delivery is unsettled and with its link.
+	// Check converts outcomes into settlements. It returns a refusal unless each delivery is unsettled and still held by its
+	// link.
 	Check(b *batch.Batch, outcomes []*pb.TransactionOutcome) ([]*shard.Settlement, *pb.Refusal)
 }
 

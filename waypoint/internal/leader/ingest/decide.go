@@ -17,10 +17,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// decide returns the operation for one publish. If it is stored, decide also records where.
+// decide returns the operation for one publish. If the publish is to be stored, decide also predicts its positions (see project).
 //
-// A publish gets the first result that applies, so the order of the checks matters. In particular, a duplicate is
-// acknowledged before any limit can refuse it, and a publish of a committed transaction skips every refusal for space.
+// A publish gets the first result that applies, so the order of the checks matters. In particular, a duplicate is acknowledged
+// before any limit can refuse it, and a publish of a committed transaction is never refused for lack of space.
 func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusal *pb.Refusal) shard.StreamPublish {
 	item := &p.item
 	op := shard.StreamPublish{Address: item.Address, Payload: item.Payload, Upload: item.Upload, TailSize: item.TailSize}
@@ -29,13 +29,13 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 		op.Number = item.StreamSeq
 	}
 	if item.Canceled {
-		// The router has withdrawn the publish. The operation only uses up its number.
+		// The router has withdrawn the publish. The operation only uses up the stream number.
 		op.Decision = shard.DecisionVoid
 		op.Payload = nil
 		return op
 	}
 	if p.deferred || p.followsDeferredBrokerMessage() {
-		// The router sends the publish again later. It must not overtake a deferred one of its publisher (G3).
+		// The router resends the publish later. A publish must not overtake a deferred publish of the same publisher (G3).
 		p.refuse(&op, work.DeferredRefusal(in.cooldowns.Remaining(item)))
 		return op
 	}
@@ -64,8 +64,9 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 	}
 	switch {
 	case !p.decided && ((item.ToQueue && in.queueOn(p.feed) == 0) || (item.NoLease && !p.feed.hasSubscription())):
-		// The router relied on a queue that no longer exists. Or it has no lease, so its table may be stale, and only a
-		// subscription here shows that this is the right shard. "No subscribers" could lose the message (G1).
+		// Either the router relied on a queue that no longer exists, or the router has no lease. Without a lease, the router's
+		// table may be stale, and only a subscription here shows that this is the right shard. Answering "no subscribers" could
+		// lose the message (G1).
 		refusal = removedRefusal()
 	case refusal != nil && len(p.into) == 0:
 		// The refusal stands. The next case would report a message whose target is gone as merely unmatched.
@@ -78,11 +79,11 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 	case p.decided:
 		// The transaction has committed, so the message is stored whatever the limits are now.
 	case op.Key != nil && in.superseded(p.into, op.Key):
-		// A later message of the producer is stored, so this one would be out of order.
+		// A later message of the producer is stored, so this message would be out of order.
 		refusal = &pb.Refusal{Condition: rpc.OverLimit, Reason: uint32(model.ReasonOutOfOrder)}
 	case refusal != nil:
-		// The refusal from resolveTarget, checkMovedSize or checkOrigin stands. It comes this late so that a repeated move
-		// is still recognized as a duplicate.
+		// The refusal from resolveTarget, checkMovedSize or checkOrigin stands. This case comes late so that a repeated move is
+		// still recognized as a duplicate.
 	case !p.complete:
 		in.cfg.Log.Error("a publish refers to an incomplete upload", "router", p.stream.Router, "address", op.Address, "upload", op.Upload)
 		refusal = &pb.Refusal{Condition: rpc.OverLimit, Reason: uint32(model.ReasonCanceled)}
@@ -92,9 +93,9 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 	case p.exceedsShare(in.diskShare):
 		refusal = in.diskShare.Refusal()
 	case op.Upload != 0 && p.stream != nil:
-		// Its first part was admitted, but selectors could not be evaluated then. A transaction's messages get the full check
-		// below, because their first parts were admitted without counting each other.
-		// The slice leaves out the unfiltered topic, which comes first if it is present.
+		// The upload's first part was admitted, but selectors could not be evaluated then, so check the filtered feeds. The slice
+		// omits the unfiltered feed, which comes first if present. A transaction's messages get the full check below, because
+		// their first parts were admitted without counting each other.
 		refusal = in.checkLimits(p, p.into[len(p.into)-len(op.FilteredFeeds):], targetSub)
 	case nodeRefusal != nil:
 		refusal = nodeRefusal
@@ -104,7 +105,7 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 	if refusal == nil && op.Decision == shard.DecisionStore {
 		refusal = in.setHeadFields(&op, p)
 	}
-	// This also applies to a message without subscribers, which may have to stay at its broker.
+	// These checks also apply to a message without subscribers, which may have to stay at its broker.
 	switch {
 	case refusal != nil || op.Decision == shard.DecisionDuplicate:
 	case p.isFromBroker():
@@ -121,8 +122,8 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 		op.FilteredFeeds = nil
 		p.into = nil
 		if !duplicate {
-			// A refused or unmatched message is not remembered, so its producer can send it again. A duplicate keeps
-			// its key, with which Apply verifies that the original was stored.
+			// A refused or unmatched message is not remembered, so that the producer can send the message again. A duplicate
+			// keeps its key, which Apply uses to verify that the original was stored.
 			op.Key = nil
 		}
 		return op
@@ -138,17 +139,17 @@ func (p *publish) refuse(op *shard.StreamPublish, refusal *pb.Refusal) {
 	op.Payload = nil
 	p.into = nil
 	if model.Reason(refusal.Reason) == model.ReasonDeferred {
-		// The operation names no upload, so the shard keeps that for the next attempt.
+		// If the operation names no upload, the shard keeps the upload for the next attempt.
 		op.Upload = 0
 		op.TailSize = 0
 	}
 }
 
-// project completes the operation of an admitted publish, and predicts the message's position in each of its topics, so
-// that the same command can evict what the message pushes over a limit. It takes the seq after *lastSeq, as in Apply.
+// project completes the operation of an admitted publish, and predicts the message's position in each feed, so that the same
+// command can evict the messages that are pushed over a limit. The message gets the seq after *lastSeq, as it will in Apply.
 func (in *Ingest) project(p *publish, op *shard.StreamPublish, targetSub uint64, lastSeq *uint64) {
 	if p.into[0] != p.feed {
-		// The unfiltered topic would come first in p.into. It is absent, so it does not store this message.
+		// The unfiltered feed would come first in p.into, so that feed does not store this message.
 		op.Decision = shard.DecisionStoreSelected
 	}
 	*lastSeq++
@@ -166,7 +167,7 @@ func (in *Ingest) project(p *publish, op *shard.StreamPublish, targetSub uint64,
 		if t.Messages == nil {
 			t.Messages = make([]message.Message, 0, t.offered.Messages)
 		}
-		// Its time is not known yet, and no max-age may apply to it.
+		// The time of storage is not known yet. MaxInt64 keeps any max-age from applying to the message.
 		m := message.Message{Seq: *lastSeq, Time: math.MaxInt64, Before: after.Sub(size), After: after, ValueKey: op.ValueKey, Priority: op.Priority}
 		t.Messages = append(t.Messages, m)
 		target := in.recipients(p, t, targetSub)
@@ -192,8 +193,8 @@ func (p *publish) exceedsShare(s *disk.Share) bool {
 	})
 }
 
-// checkSize returns a refusal if p alone exceeds the max-bytes of a recipient with overflow reject, and otherwise nil.
-// Unlike the refusals of checkLimits, this one is final, and does not make the topic refuse other messages.
+// checkSize returns a refusal if p alone exceeds the max-bytes of a recipient with overflow reject, and otherwise nil. Unlike the
+// refusals of checkLimits, this refusal is final, and does not make the feed refuse other messages.
 func (in *Ingest) checkSize(p *publish, feeds []*batchFeed, targetSub uint64) *pb.Refusal {
 	for _, t := range feeds {
 		size := p.sizeIn(t).Bytes
@@ -210,11 +211,11 @@ func (in *Ingest) checkSize(p *publish, feeds []*batchFeed, targetSub uint64) *p
 	return nil
 }
 
-// checkLimits returns the refusal of the first of topics that cannot take p, or nil. If targetSub is not 0, only
-// that subscription's quota applies.
+// checkLimits returns the refusal of the first feed that has no room for p, or nil. If targetSub is not 0, only that
+// subscription's quota applies.
 func (in *Ingest) checkLimits(p *publish, feeds []*batchFeed, targetSub uint64) *pb.Refusal {
 	for _, t := range feeds {
-		// The topic may refuse on behalf of a subscription that does not get this message. Then the quotas decide alone.
+		// t.refusal may be on behalf of a subscription that does not get this message. In that case, only the quotas decide.
 		isForAll := targetSub == 0 && !p.isDeadLetterCopy(t)
 		if t.refusal != nil && isForAll {
 			return t.refusal
@@ -252,8 +253,8 @@ func checkFit(cur *shard.Cursor, backlog, size shard.Totals) *pb.Refusal {
 	return nil
 }
 
-// checkMovedSize refuses a dead letter or a requeued message that alone exceeds the max-bytes of its destination.
-// Storing it would drop it at once. Refused, it stays where it is until an operator raises the limit.
+// checkMovedSize refuses a dead letter or a requeued message that alone exceeds the max-bytes of its destination. The destination
+// would drop such a message immediately, whereas a refused message stays at its source until an operator raises the limit.
 func (in *Ingest) checkMovedSize(p *publish, targetSub uint64) *pb.Refusal {
 	if targetSub == 0 {
 		targetSub = in.queueOn(p.feed)
@@ -269,7 +270,8 @@ func (in *Ingest) checkMovedSize(p *publish, targetSub uint64) *pb.Refusal {
 	return sizeRefusal(&cur, size)
 }
 
-// removedRefusal refuses a message whose queue or last subscription has gone since its router admitted it.
+// removedRefusal returns the refusal for a message whose queue or last subscription was removed after the router admitted the
+// message.
 func removedRefusal() *pb.Refusal {
 	return &pb.Refusal{Condition: string(amqp.ErrCondInternalError), Reason: uint32(model.ReasonRemoved), RetryAfterMs: rpc.RetryAfterMs}
 }
@@ -281,15 +283,15 @@ func sizeRefusal(cur *shard.Cursor, size uint64) *pb.Refusal {
 	}
 }
 
-// resolveTarget returns the only subscription that a publish is for, or 0 if it is for all, and restricts the publish to
-// that subscription's topic. If the subscription is gone, the address's queue takes its place.
+// resolveTarget returns the subscription that a publish is targeted at, or 0 if the publish is for all subscriptions. A targeted
+// publish is restricted to the target's feed. If the target is gone, the address's queue becomes the target.
 func (in *Ingest) resolveTarget(b *batch.Batch, p *publish) (sub uint64, refusal *pb.Refusal) {
 	if p.item.TargetSub == 0 {
 		return 0, nil
 	}
 	cur, ok := in.cfg.Machine.Cursor(p.item.TargetSub)
 	if ok && cur.BindingVersion != 0 && !model.Subscribes(cur.Address, p.item.Address) {
-		ok = false // an operator has removed the address, and must say where its messages go now
+		ok = false // An operator has removed the address from the subscription, and must choose a new destination for the messages.
 	} else if !ok || !model.Subscribes(cur.Address, p.item.Address) {
 		cur, ok = in.cfg.Machine.Cursor(in.queueOn(p.feed))
 	}
@@ -297,11 +299,11 @@ func (in *Ingest) resolveTarget(b *batch.Batch, p *publish) (sub uint64, refusal
 		return 0, &pb.Refusal{Condition: string(amqp.ErrCondNotFound), Reason: uint32(model.ReasonRemoved)}
 	}
 	t := p.feed.find(cur.Feed)
-	p.into = []*batchFeed{t} // whether or not its selector matches
+	p.into = []*batchFeed{t} // whether or not the feed's selector matches
 	if !shard.SuspendsAtLimit(cur.Limits) {
 		return cur.Sub, nil
 	}
-	// A full subscription would skip the message, which would then be lost at both ends.
+	// A full subscription would drop the message, which would then be lost at both the source and the destination.
 	backlog := b.Remaining(cur.Sub, cur.Backlog)
 	if b.Suspended(&cur) {
 		return cur.Sub, pressure.LimitRefusal(&cur, cur.Limits.MaxMessages, backlog.Messages)

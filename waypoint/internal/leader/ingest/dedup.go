@@ -9,10 +9,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// A publish with a key (producer and message ID) is a duplicate if one of its topics has stored that key before, either
-// in the state machine or earlier in the same batch.
+// A publish with a key (producer and message ID) is a duplicate if any feed of the publish has stored that key before, either in
+// the state machine or earlier in the same batch.
 
-// batchKeys holds the keys of the messages that a batch stores in one topic, by producer.
+// batchKeys holds the keys of the messages that a batch stores in one feed, by producer.
 type batchKeys map[model.Digest]*producerKeys
 
 type producerKeys struct {
@@ -33,18 +33,17 @@ func (k *batchKeys) add(key *shard.DedupKey) {
 	producer.highest = max(producer.highest, shard.Ordinal(key.ID))
 }
 
-// checkDuplicate sets the operation's key and its page in each topic, and reports whether the publish is a duplicate.
+// checkDuplicate sets op.Key and the key's page in each feed, and reports whether the publish is a duplicate.
 func (in *Ingest) checkDuplicate(b *batch.Batch, p *publish, op *shard.StreamPublish) (duplicate bool) {
 	key := p.item.Key
 	op.Key = &shard.DedupKey{Producer: p.feed.scopeProducer(key.Producer), ID: key.ID}
-	// op.FilteredFeeds is p.into without the unfiltered topic, in the same order. The loop does not stop at a
-	// duplicate.
+	// op.FilteredFeeds is p.into without the unfiltered feed, in the same order. The loop does not stop at a duplicate.
 	selected := op.FilteredFeeds
 	for _, t := range p.into {
 		newPage, found := in.findKey(b, t, op.Key, shard.DedupWindow(key.Window))
 		duplicate = duplicate || found
 		if newPage != (shard.DedupWindow{}) {
-			// A new page is charged to the user whose key starts it.
+			// A new page is charged to the user whose key starts the page.
 			op.Key.User = p.payer
 		}
 		if t == p.feed {
@@ -57,8 +56,8 @@ func (in *Ingest) checkDuplicate(b *batch.Batch, p *publish, op *shard.StreamPub
 	return duplicate
 }
 
-// scopeProducer returns the digest of a producer at t's address. Message IDs are unique only within an address, and the
-// topic of a pattern has many addresses.
+// scopeProducer returns a digest that combines a producer with t's address. Message IDs are unique only within an address, and
+// the feed of a pattern has many addresses.
 func (t *batchFeed) scopeProducer(producer model.Digest) model.Digest {
 	if producer != t.producer || t.scoped == (model.Digest{}) {
 		sum := sha256.Sum256(append(producer[:], t.view.Address...))
@@ -68,7 +67,7 @@ func (t *batchFeed) scopeProducer(producer model.Digest) model.Digest {
 	return t.scoped
 }
 
-// findKey looks a key up in one topic. If the key is new and has to start a page, newPage is window; otherwise it is zero.
+// findKey looks up a key in one feed. If the key is new and must start a new page, newPage is window. Otherwise newPage is zero.
 func (in *Ingest) findKey(
 	b *batch.Batch, t *batchFeed, key *shard.DedupKey, window shard.DedupWindow,
 ) (newPage shard.DedupWindow, found bool) {
@@ -79,15 +78,15 @@ func (in *Ingest) findKey(
 		}
 	}
 	found, page := in.cfg.Machine.Dedup.Find(t.ID, key, window, in.cfg.Raft.Now(), b.Cmd.DeleteDedupPage)
-	// If the batch has an earlier key of the producer, this key joins the page of that one.
+	// If the batch has an earlier key of the producer, this key joins the earlier key's page.
 	if !found && page == 0 && producer == nil {
 		newPage = window
 	}
 	return newPage, found
 }
 
-// superseded reports whether a key is numbered and one of topics has stored a later message of its producer. Storing
-// the message now would reorder it.
+// superseded reports whether a key is numbered, and any of the feeds has stored a later message of the same producer. Storing the
+// message would then reorder the producer's messages.
 func (in *Ingest) superseded(feeds []*batchFeed, key *shard.DedupKey) bool {
 	n := shard.Ordinal(key.ID)
 	return n != 0 && slices.ContainsFunc(feeds, func(t *batchFeed) bool {

@@ -7,9 +7,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/leader/work"
 )
 
-// If a pattern is forwarded both ways, a forwarded message also matches the backlog for the cluster that it comes from.
-// There it is an echo, which would take room from other messages, and cross the uplink only for the bridge to skip it.
-// So the command that stores the message also drops it from that backlog (limiter.TargetedMessage).
+// If a pattern is forwarded in both directions, a forwarded message also matches the reverse backlog, which forwards to the
+// cluster that the message came from. In that backlog, the message is an echo: it would take room from other messages, and cross
+// the uplink only to be skipped by the bridge. The command that stores the message therefore also drops it from the reverse
+// backlog (limiter.TargetedMessage).
 
 type subscriptionName struct{ owner, name string }
 
@@ -32,8 +33,8 @@ func (in *Ingest) offerEcho(p *publish, t *batchFeed) {
 	}
 }
 
-// echoesIn returns the subscriptions of t in which p is an echo. The publisher supplies their names, so only its own
-// count. Otherwise it could hide its messages from any subscriber (G13).
+// echoesIn returns the subscriptions of t in which p is an echo. The publisher supplies the names of the reverse backlogs, so
+// only the publisher's own subscriptions count. Otherwise a publisher could hide messages from any subscriber (G13).
 func (p *publish) echoesIn(t *batchFeed) (subs []uint64) {
 	if !p.isForwarded() {
 		return nil

@@ -10,7 +10,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// setHeadFields sets the message.Head of op, or refuses its delay.
+// setHeadFields copies the fields of the message's message.Head into op. It returns a refusal if the delivery delay is too long.
 func (in *Ingest) setHeadFields(op *shard.StreamPublish, p *publish) *pb.Refusal {
 	head := message.ParseHead(op.Address, op.Payload, in.cfg.Raft)
 	// A committed transaction cannot be refused. Its delays were checked when it was prepared.
@@ -27,8 +27,9 @@ func (in *Ingest) setHeadFields(op *shard.StreamPublish, p *publish) *pb.Refusal
 	return nil
 }
 
-// valueKey returns the key under which a publish replaces older messages, or zero. A delayed message cannot stand in for
-// the current value. A dead letter or a requeued message is older than its position suggests.
+// valueKey returns the last-value key under which a publish replaces older messages, or zero. A delayed message has no key,
+// because it cannot serve as the current value yet. A dead letter or a requeued message has no key either, because such a message
+// is older than its position suggests.
 func (p *publish) valueKey(head *message.Head) model.Digest {
 	if head.Delay != (shard.Delay{}) || rpc.IsMoved(p.item.User) || p.item.TargetSub != 0 {
 		return model.Digest{}
@@ -42,9 +43,9 @@ func (in *Ingest) parseValueKey(p *publish) model.Digest {
 	return p.valueKey(&head)
 }
 
-// checkDelay refuses a message that max-age would drop before it is due, in its queue or else in every subscription
-// that would store it. One subscription that keeps it is enough, because the limits of the others must not cost it
-// anything (G6).
+// checkDelay refuses a delayed message that max-age would drop before the message is due. If the address has a queue, the queue's
+// max-age decides. Otherwise one subscription that would keep the message is enough, because the limits of other subscriptions
+// must not affect that subscription (G6).
 func (in *Ingest) checkDelay(p *publish, d shard.Delay) *pb.Refusal {
 	delay := max(d.Millis, d.Until-clustertime.WallNow(in.cfg.Raft))
 	limit := in.ageLimitFor(p)
@@ -61,7 +62,7 @@ func (in *Ingest) checkDelay(p *publish, d shard.Delay) *pb.Refusal {
 // ageLimitFor returns the max-age that bounds the delay of a publish.
 func (in *Ingest) ageLimitFor(p *publish) (longest shard.AgeLimit) {
 	for _, t := range p.into {
-		if t.ageLimit == nil { // the search visits the topic's subscriptions, so a batch does it only once
+		if t.ageLimit == nil { // The search visits all subscriptions of the feed, so the result is cached for the batch.
 			t.ageLimit = new(in.cfg.Machine.AgeLimit(t.ID))
 		}
 		if t.ageLimit.Queue {

@@ -1,16 +1,20 @@
-// Package ingest receives publishes and transactions, and decides which of them are stored.
+// Package ingest receives publishes and transactions, and decides which messages are stored.
 //
-// Each router numbers its publishes to a shard consecutively; that sequence is its publish stream. The state machine
-// records each stream's last number and its unacknowledged refusals in the command that stores the messages, and a
-// session starts with a Welcome that reports both. The router then resends the remainder in order, so a leader change
-// neither loses, duplicates nor reorders a publish (G3, G4).
+// Each router numbers its publishes to a shard consecutively; that sequence is the router's publish stream. The command that
+// stores the messages also records each stream's last number and unacknowledged refusals. A session starts with a Welcome that
+// reports both, and the router resends the remaining publishes in order. A leader change therefore neither loses, duplicates nor
+// reorders a publish (G3, G4). For example, if a router has sent publishes 1 to 10 and the old leader has committed 1 to 7, the
+// new leader's Welcome reports 7, and the router resends 8 to 10.
 //
-// This file has the streams. publish.go takes their publishes into a batch, decide.go admits or refuses each one, and
-// applied.go answers them. upload.go has large messages, part.go the admission of transactions, and transactions.go
-// their two-phase commit.
+// This file has the streams. publish.go collects publishes into a batch, decide.go admits or refuses each publish, and applied.go
+// acknowledges the results. upload.go handles large messages, part.go the admission of transactions, and transactions.go the
+// two-phase commit.
 //
-// Ingest sees subscribers only through the interfaces in config.go.
-// All methods belong to the loop, unless their comments say otherwise.
+// The word "part" has two meanings in this package. An upload's part is a piece of a large message (upload.go). A transaction's
+// part consists of the transaction's publishes and outcomes in one shard (part.go).
+//
+// Ingest sees subscribers only through the interfaces in config.go. All methods must be called on the leader's loop, unless
+// documented otherwise.
 package ingest
 
 import (
@@ -31,7 +35,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Ingest holds the publish streams of one epoch, and fills batches from them.
+// Ingest holds the publish streams of one epoch, and fills batches with their publishes.
 type Ingest struct {
 	cfg          *Config
 	dispatch     Dispatch
@@ -49,17 +53,17 @@ type Ingest struct {
 
 	// Work for the next batch.
 	opening     []streamOpen
-	acking      []*Stream           // have acknowledged refusals
-	senders     queue.Ring[*Stream] // have queued publishes
-	uploads     queue.Ring[*upload] // have queued parts
+	acking      []*Stream           // streams whose router has acknowledged refusals
+	senders     queue.Ring[*Stream] // streams with queued publishes
+	uploads     queue.Ring[*upload] // uploads with queued parts
 	liveUploads []liveUploads
 	aborts      []shard.UploadID
 	streamsDue  bool // look for idle streams
 	pagesDue    bool // look for obsolete deduplication pages
 
-	open         map[*Stream]struct{}     // those whose session is open
-	disconnected map[uint64]time.Time     // by stream, when its last session of this epoch ended
-	selectors    map[uint64]*feedSelector // by topic
+	open         map[*Stream]struct{}     // the streams whose session is open
+	disconnected map[uint64]time.Time     // by stream ID, when the last session of this epoch ended
+	selectors    map[uint64]*feedSelector // by feed
 	reported     int64                    // this leader's share of Config.Memory
 
 	nextStreamScan, nextPageScan time.Time
@@ -69,11 +73,11 @@ type Ingest struct {
 	lastStored                   time.Time // when a batch with publishes or parts was last applied
 
 	proposedOpens     []*Stream // parallel to the command's OpenStream
-	proposedPublishes []publish // in the order of the command's Publish, where a part is followed by its own publishes
+	proposedPublishes []publish // In the order of Command.Publish, where a transaction's part is followed by the part's publishes.
 	proposedFeeds     []*batchFeed
 	proposedUploads   []*upload
-	endedUploads      map[shard.UploadID]struct{} // the batch aborts or publishes them
-	work              time.Duration               // of the batch; see package work
+	endedUploads      map[shard.UploadID]struct{} // uploads that the batch aborts or publishes
+	work              time.Duration               // the estimated work of the batch; see package work
 	keys              int                         // deduplication keys that the batch may write
 	diskShare         *disk.Share                 // for the batch; usually nil
 	decidedFirst      bool                        // the batch takes prepared parts before the sessions' publishes
@@ -85,24 +89,25 @@ type Stream struct {
 	deliveries Deliveries
 
 	id           uint64              // 0 until the session is welcomed
-	next         uint64              // the number that the next new publish must have
-	queue        [][]rpc.PublishItem // the items of each received PublishBatch; none is empty
-	sending      bool                // in ingest.senders
-	uploads      map[uint64]*upload  // by number; those with queued parts
-	ackedThrough uint64              // refusals that the router has acknowledged since the last batch
+	next         uint64              // the stream number that the next new publish must have
+	queue        [][]rpc.PublishItem // the items of each received PublishBatch; no slice is empty
+	sending      bool                // the stream is in Ingest.senders
+	uploads      map[uint64]*upload  // the uploads with queued parts, by number
+	ackedThrough uint64              // the last refusal that the router has acknowledged since the last batch, or 0
 	fragments    []byte              // the start of the next item's payload
-	part         *batchPart          // the decoded first item of queue, while it waits for its links
+	part         *batchPart          // the decoded first item of queue, while that part waits for links to attach
 	turns        work.Turns
 
 	queuedBytes atomic.Int64 // of publishes and parts that were received and are not yet in a batch
 }
 
-// NewStream returns the state for a new session, whose links have the given deliveries. It is safe to call off the loop.
+// NewStream returns the state for a new session. deliveries gives access to the deliveries of the session's links. NewStream is
+// safe to call off the loop.
 func NewStream(s *peer.Session, deliveries Deliveries) *Stream {
 	return &Stream{Session: s, deliveries: deliveries, uploads: map[uint64]*upload{}}
 }
 
-// AddFragment retains the start of the next item's payload, which is a large part of a transaction.
+// AddFragment buffers the start of the next item's payload. A router sends a large transaction part in fragments.
 func (p *Stream) AddFragment(data []byte) { p.fragments = append(p.fragments, data...) }
 
 // pop removes the first publish from the queue.
@@ -148,13 +153,13 @@ func partBytes(p *rpc.UploadPart) int64 {
 	return int64(len(p.Payload) + len(p.Address) + len(p.User) + 64)
 }
 
-// streamOpen is a session that waits for its Welcome.
+// streamOpen is a session that is waiting for a Welcome.
 type streamOpen struct {
 	stream *Stream
-	id     uint64 // the stream that it wants to continue; 0 if it has none
+	id     uint64 // the stream that the router wants to resume; 0 if none
 }
 
-// New returns an ingest without streams. t must have the same cfg.
+// New returns an Ingest without streams. t must have been created with the same cfg.
 func New(cfg *Config, d Dispatch, a *alarm.Alarms, p *pressure.Backpressure, dl *disk.Limits, l *limiter.Limiter, t *Transactions) *Ingest {
 	in := &Ingest{
 		cfg: cfg, dispatch: d, alarms: a, backpressure: p, limiter: l, transactions: t, settlements: t.settlements,
@@ -180,11 +185,11 @@ func (in *Ingest) OpenStream(s *Stream, id uint64) {
 	in.opening = append(in.opening, streamOpen{s, id})
 }
 
-// SessionClosed discards what a stream has queued. The router resends it in its next session.
+// SessionClosed discards a stream's queued publishes and parts. The router resends them in the next session.
 func (in *Ingest) SessionClosed(stream *Stream) {
 	delete(in.open, stream)
 	for _, u := range stream.uploads {
-		// The upload stays in in.uploads, where CollectParts skips it. Its stored parts remain for the next session.
+		// The upload stays in in.uploads, where CollectParts skips it. The stored parts remain for the next session.
 		u.parts = nil
 	}
 	stream.queue = nil
@@ -196,7 +201,8 @@ func (in *Ingest) SessionClosed(stream *Stream) {
 	}
 }
 
-// QueuePublishes takes ownership of items. Their numbers are checked when they are added to a batch.
+// QueuePublishes queues items for a batch, and takes ownership of the slice. The stream numbers are checked when the items join a
+// batch.
 func (in *Ingest) QueuePublishes(stream *Stream, items []rpc.PublishItem) {
 	if len(items) == 0 {
 		return
@@ -217,7 +223,8 @@ func (in *Ingest) QueuePublishes(stream *Stream, items []rpc.PublishItem) {
 	}
 }
 
-// AckRefusals records that a router has received its refusals up to a number, so that the shard can forget them.
+// AckRefusals records that a router has received the refusals up to the stream number through, so that the shard can forget these
+// refusals.
 func (in *Ingest) AckRefusals(s *Stream, through uint64) {
 	if through == 0 {
 		return
@@ -243,7 +250,8 @@ func (in *Ingest) Tick() {
 	}
 }
 
-// CollectStreamOps welcomes the sessions whose stream exists, and adds the streams to create, update or delete to the batch.
+// CollectStreamOps welcomes the sessions whose stream already exists, and adds operations to the batch that create, update or
+// delete streams.
 func (in *Ingest) CollectStreamOps(b *batch.Batch) {
 	for _, o := range in.opening {
 		if !o.stream.Closed {
@@ -251,7 +259,7 @@ func (in *Ingest) CollectStreamOps(b *batch.Batch) {
 		}
 	}
 	for _, s := range in.acking {
-		// The acknowledgement holds even if the session has ended since.
+		// The acknowledgment remains valid even if the session has ended.
 		b.Cmd.AckRefusals = append(b.Cmd.AckRefusals, &shard.AckRefusals{Stream: s.id, Through: s.ackedThrough})
 		s.ackedThrough = 0
 	}
@@ -263,13 +271,14 @@ func (in *Ingest) CollectStreamOps(b *batch.Batch) {
 	}
 }
 
-// collectOpen welcomes a session, or has the batch create its stream first. id is the stream that it wants to continue.
+// collectOpen welcomes a session, or first makes the batch create the session's stream. id is the stream that the router wants to
+// resume, or 0.
 func (in *Ingest) collectOpen(b *batch.Batch, s *Stream, id uint64) {
 	if id != 0 {
 		stream, ok := in.cfg.Machine.Stream(id)
 		if !ok || stream.Router != s.Router || stream.Incarnation != s.Incarnation {
-			// The stream was deleted, or is not this router's. Without its last number, the leader cannot tell which
-			// resent publishes are stored already.
+			// The stream was deleted, or is not this router's. Without the stream's last number, the leader cannot tell which
+			// resent publishes are already stored.
 			s.SendNow(&pb.StreamExpired{})
 			s.Reset("the publish stream has expired")
 			return
@@ -307,7 +316,8 @@ func (in *Ingest) welcome(s *Stream, stream shard.PublishStream) {
 	in.backpressure.SendRefusing(s.Send)
 }
 
-// ackRepeated acknowledges from the state machine the publishes, from a number on, that the router has sent again.
+// ackRepeated acknowledges publishes that the router has sent again, starting at the stream number from. The results come from
+// the state machine.
 func (in *Ingest) ackRepeated(s *Stream, from uint64) {
 	stream, ok := in.cfg.Machine.Stream(s.id)
 	if !ok || s.Closed {
@@ -322,8 +332,8 @@ func (in *Ingest) ackRepeated(s *Stream, from uint64) {
 	s.SendPublishAck(ack)
 }
 
-// collectIdleStreams deletes the streams that have had neither a publish nor a session for Config.StreamIdleTimeout,
-// and those of routers that have restarted.
+// collectIdleStreams deletes the streams that have had neither a publish nor a session for Config.StreamIdleTimeout, and the
+// streams of routers that have restarted.
 func (in *Ingest) collectIdleStreams(b *batch.Batch) {
 	now := in.cfg.Raft.Now()
 	timeout := in.cfg.StreamIdleTimeout
@@ -337,15 +347,15 @@ func (in *Ingest) collectIdleStreams(b *batch.Batch) {
 		if inUse[stream.ID] {
 			continue
 		}
-		// Sessions leave no trace in the state machine, so the time without one counts from the start of the epoch at
-		// the earliest. It is measured locally, because the group's clock can jump.
+		// Sessions are not recorded in the state machine, so the time without a session counts from the start of the epoch at the
+		// earliest. That time is measured locally, because the Raft group's clock can jump.
 		since, ok := in.disconnected[stream.ID]
 		if !ok {
 			since = in.cfg.Epoch.Started()
 		}
 		hasTimedOut := now-stream.LastActive >= timeout.Milliseconds() && time.Since(since) >= timeout
-		// Only the incarnation that opened a stream can resume it. The timeout alone would keep the uploads of every
-		// stopped process for as long as leaders keep changing.
+		// Only the incarnation that opened a stream can resume it. With the timeout alone, the uploads of a stopped router would
+		// remain for as long as leaders keep changing.
 		hasRestarted := incarnations[stream.Router] > stream.Incarnation
 		if hasTimedOut || hasRestarted {
 			b.Cmd.DeleteStream = append(b.Cmd.DeleteStream, stream.ID)
@@ -355,12 +365,12 @@ func (in *Ingest) collectIdleStreams(b *batch.Batch) {
 	}
 }
 
-// CollectCleanup adds the uploads and deduplication pages that are no longer needed to the batch.
+// CollectCleanup makes the batch delete the uploads and deduplication pages that are no longer needed.
 func (in *Ingest) CollectCleanup(b *batch.Batch) {
 	in.collectAborts(b)
 	in.collectIdleSources(b)
 	limit := in.cfg.DedupBytes
-	// Pages expire on a timer, but an index above its bound cannot wait for that.
+	// Pages normally expire on a timer, but a deduplication index that exceeds its bound must shrink immediately.
 	if _, used := in.cfg.Machine.Dedup.Usage(); used > 0 && (in.pagesDue || in.cfg.Machine.Dedup.Exceeds(limit)) {
 		in.pagesDue = false
 		pages, evicted := in.cfg.Machine.Dedup.ObsoletePages(in.cfg.Raft.Now(), limit)
@@ -390,7 +400,8 @@ func (in *Ingest) Applied(b *batch.Batch, res *shard.Result) {
 	clear(in.endedUploads)
 }
 
-// QueuedBytes sums over the open sessions, so that what a closed session had queued cannot leak into the total.
+// QueuedBytes returns the size of the publishes and parts that wait for a batch. It sums over the open sessions, so that the
+// bytes of a closed session cannot leak into the total.
 func (in *Ingest) QueuedBytes() (size int64) {
 	for s := range in.open {
 		size += s.queuedBytes.Load()
@@ -408,7 +419,7 @@ func (in *Ingest) setMemory(size int64) {
 	}
 }
 
-// End releases what this leader holds of Config.Memory, at the end of the epoch.
+// End releases this leader's share of Config.Memory. Call End at the end of the epoch.
 func (in *Ingest) End() {
 	in.setMemory(0)
 	in.wide.Release()

@@ -13,25 +13,26 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// A message that another cluster forwards has a model.Origin. The leader compares it with what the shard has stored
-// from the same source (shard.SourceTable), and with the earlier messages of the batch. Otherwise it is a publish like any
-// other, except that admitForwarded can make its rule wait.
+// A message that another cluster forwards has a model.Origin, which names the source: the forwarding subscription in that
+// cluster. To detect duplicates and reordering, the leader compares the origin with the messages that the shard has stored from
+// the same source (shard.SourceTable), and with the earlier messages of the batch. In other respects the message is an ordinary
+// publish, except that admitForwarded can make the forwarding rule wait.
 
 const (
-	// A source is forgotten only if the table is more than half full, and nothing has come from it for sourceIdleTime.
+	// A source is forgotten only if the SourceTable is more than half full, and the source has sent nothing for sourceIdleTime.
 	sourceIdleTime     = 90 * 24 * time.Hour
 	sourceScanInterval = time.Hour
-	// checksumWork is the work of comparing a checksum, in offerOrigin, checkOrigin and Apply together.
+	// checksumWork is the estimated work per compared checksum. It covers the lookups in offerOrigin, checkOrigin and Apply.
 	checksumWork = 2 * time.Nanosecond
-	// consumerProgressTimeout is for how long after an acknowledgement a full subscription makes a rule wait.
+	// consumerProgressTimeout is how long after the last acknowledgment a full subscription still makes a forwarding rule wait.
 	consumerProgressTimeout = 30 * time.Second
 )
 
 // batchSources holds what a batch adds to the SourceTable.
 type batchSources struct {
-	isStored map[forwardedID]bool // of each message that is published
+	isStored map[forwardedID]bool // for each accepted message, whether it is stored
 	growth   shard.SourceGrowth
-	drops    map[model.Digest]*model.Origin // the last that offerOrigin has counted
+	drops    map[model.Digest]*model.Origin // by source, the last origin whose drops offerOrigin has counted
 }
 
 type forwardedID struct {
@@ -46,7 +47,7 @@ func (p *publish) returnsThrough(cur *shard.Cursor) bool {
 	return p.isForwarded() && slices.Contains(p.item.Origin.ReverseBacklogs, cur.Name)
 }
 
-// offerOrigin counts the work of looking a forwarded message up, and of adding its new drops to gaps, which may visit
+// offerOrigin counts the work of looking up a forwarded message, and of adding the source's new drops to gaps, which may visit
 // every subscription (G15).
 func (in *Ingest) offerOrigin(p *publish) {
 	o := p.item.Origin
@@ -55,7 +56,8 @@ func (in *Ingest) offerOrigin(p *publish) {
 	}
 	known := in.cfg.Machine.Sources.Find(o)
 	in.work += work.Times(known.Compared, checksumWork)
-	// A router that is limited by a grant must not cause gaps outside it. The router may still read the original.
+	// A router that is limited by a grant must not cause gaps outside the grant. Edit a copy, because the router may still read
+	// the original.
 	if len(o.Patterns) > 0 {
 		o = new(*o)
 		p.item.Origin = o
@@ -65,7 +67,7 @@ func (in *Ingest) offerOrigin(p *publish) {
 	if previous := in.sources.drops[o.Source]; previous != nil {
 		hasGapUpdate = o.Drops != previous.Drops || !slices.Equal(o.Patterns, previous.Patterns)
 	}
-	// A notice may also show that its backlog is a new one.
+	// A notice may also show that the source's backlog has been replaced.
 	if !hasGapUpdate && !o.IsNotice() {
 		return
 	}
@@ -76,8 +78,7 @@ func (in *Ingest) offerOrigin(p *publish) {
 	in.work += work.Times(known.Cursors*len(o.Patterns), work.Record)
 }
 
-// checkOrigin sets the operation's origin, and reports whether a forwarded message is stored already or must be
-// refused.
+// checkOrigin sets op.Origin, and reports whether a forwarded message is already stored or must be refused.
 func (in *Ingest) checkOrigin(p *publish, op *shard.StreamPublish) (duplicate bool, _ *pb.Refusal) {
 	op.Origin = &shard.Origin{Origin: *p.item.Origin, User: p.payer}
 	o := &op.Origin.Origin
@@ -100,13 +101,13 @@ func (in *Ingest) checkOrigin(p *publish, op *shard.StreamPublish) (duplicate bo
 	return false, &pb.Refusal{Condition: rpc.OverLimit, Reason: uint32(reason)}
 }
 
-// admitForwarded returns a refusal if the rule of a message has to wait. Deferring the message instead would let the
-// waiting rules of many sites fill their router's stream.
+// admitForwarded returns a refusal if the forwarding rule has to wait for room in a backlog. The message is not deferred, because
+// the waiting rules of many sites could then fill their router's publish stream.
 func (in *Ingest) admitForwarded(b *batch.Batch, p *publish) *pb.Refusal {
 	var fullRefusal *pb.Refusal
 	for _, t := range p.into {
 		size := p.sizeIn(t)
-		// The subscription that took the previous message probably takes this one too, which saves the search.
+		// The subscription that had room for the previous message probably still has room, which saves the search.
 		if t.withRoom != nil && !p.returnsThrough(t.withRoom) && in.hasRoom(b, t, t.withRoom, p) {
 			return nil
 		}
@@ -116,7 +117,7 @@ func (in *Ingest) admitForwarded(b *batch.Batch, p *publish) *pb.Refusal {
 			case cur.Limits.MaxBytes != 0 && size.Bytes > cur.Limits.MaxBytes:
 				// The message would not fit into an empty backlog, so waiting for this subscription cannot help.
 			case in.hasRoom(b, t, &cur, p):
-				// A full backlog must cost other subscribers nothing (G6).
+				// A full backlog must not affect other subscribers (G6).
 				t.withRoom = &cur
 				return nil
 			case in.isConsumerProgressing(&cur) && !in.overflows.isOverflowing(&cur, in.cfg.Raft.Now()):
@@ -132,7 +133,8 @@ func (in *Ingest) isConsumerProgressing(cur *shard.Cursor) bool {
 	now := in.cfg.Raft.Now()
 	since := cur.AckedAt
 	if in.cfg.HasSubscriber(cur.Sub) {
-		// It may have had nothing to acknowledge during an outage, so its time begins when a rule first waits for it.
+		// The consumer may have had nothing to acknowledge during an outage, so the timeout starts when a rule first finds the
+		// subscription full.
 		if in.foundFullAt[cur.Sub] <= cur.AckedAt {
 			in.foundFullAt[cur.Sub] = now
 		}
@@ -155,7 +157,7 @@ func (in *Ingest) noteOrigin(op *shard.StreamPublish, lastSeq *uint64) {
 		op.Origin = nil
 		return
 	case op.Decision == shard.DecisionNoSubscribers:
-		*lastSeq++ // as in Apply
+		*lastSeq++ // an unmatched forwarded message takes a seq, as in Apply
 	}
 	if in.sources.isStored == nil {
 		in.sources.isStored = map[forwardedID]bool{}
@@ -165,7 +167,7 @@ func (in *Ingest) noteOrigin(op *shard.StreamPublish, lastSeq *uint64) {
 
 func isNotice(item *rpc.PublishItem) bool { return item.Origin != nil && item.Origin.IsNotice() }
 
-// takeNotice adds a notice to the batch. It has no topic.
+// takeNotice adds a notice to the batch. A notice only reports the state of its source, so it has no message and no feed.
 func (in *Ingest) takeNotice(s *Stream, item *rpc.PublishItem) {
 	p := publish{stream: s, item: *item, payer: s.Payer(item.User)}
 	in.offerOrigin(&p)
@@ -173,7 +175,7 @@ func (in *Ingest) takeNotice(s *Stream, item *rpc.PublishItem) {
 	in.proposedPublishes = append(in.proposedPublishes, p)
 }
 
-// decideNotice is decide for a notice. Unless that is refused, it takes the seq after *lastSeq, as in Apply.
+// decideNotice is decide for a notice. An accepted notice takes the seq after *lastSeq, as in Apply.
 func (in *Ingest) decideNotice(p *publish, lastSeq *uint64, nodeRefusal *pb.Refusal) shard.StreamPublish {
 	op := shard.StreamPublish{Stream: p.stream.id, Number: p.item.StreamSeq}
 	table := &in.cfg.Machine.Sources
@@ -191,7 +193,7 @@ func (in *Ingest) decideNotice(p *publish, lastSeq *uint64, nodeRefusal *pb.Refu
 	return op
 }
 
-// collectIdleSources makes room in the SourceTable, and forgets the consumers that have left.
+// collectIdleSources periodically deletes idle sources from the SourceTable, and forgets the consumers that have detached.
 func (in *Ingest) collectIdleSources(b *batch.Batch) {
 	if now := in.cfg.Epoch.Now(); now.After(in.nextSourceScan) {
 		in.nextSourceScan = now.Add(sourceScanInterval)

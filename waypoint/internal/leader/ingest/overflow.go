@@ -8,37 +8,40 @@ import (
 )
 
 const (
-	// overflowSampleTime is the shortest time over which drops are compared.
+	// overflowSampleTime is the minimum duration of a sample.
 	overflowSampleTime = time.Second
-	// maxOverflowSampleTime exceeds the longest pause of a waiting rule. A longer sample says little about the present.
+	// maxOverflowSampleTime is the maximum duration of a valid sample, because a longer sample says little about the present. It
+	// exceeds the longest backoff of a waiting rule.
 	maxOverflowSampleTime = 5 * time.Second
-	// overflowSamples is how many samples in a row must overflow, so that a single burst does not let a site's backlog
+	// overflowSamples is how many consecutive samples must overflow, so that a single burst does not let a site's whole backlog
 	// in.
 	overflowSamples = 2
 )
 
-// overflowWatch finds the full backlogs that local publishers are overflowing anyway. A rule does not wait for those,
-// because the publishers would take every place that becomes free (G14).
+// overflowWatch finds the full backlogs that local publishers are overflowing anyway. A forwarding rule does not wait for such a
+// backlog, because the local publishers would take all room that becomes free, and starve the rule (G14).
 //
-// Drops alone do not show that. A rule keeps a backlog full, so even a rare local message causes a drop. And a rule
-// that has stopped waiting causes drops itself, so it would never wait again. Only drops beyond the number of forwarded
-// messages would have happened without the rules.
+// Drops alone do not show this situation. A rule keeps a backlog full, so even a rare local message causes a drop. And a rule
+// that has stopped waiting causes drops itself, so that rule would never wait again. Only drops beyond the number of forwarded
+// messages would have happened without the rules. For example, if the rules store 1,000 messages during a sample, 900 drops do
+// not count as overflowing, but 1,400 do.
 type overflowWatch struct {
-	forwarded map[uint64]uint64         // by topic, the stored messages of all rules
+	forwarded map[uint64]uint64         // by feed, how many forwarded messages have been stored
 	samples   map[uint64]overflowSample // by subscription
 }
 
 type overflowSample struct {
 	began       int64 // in elapsed milliseconds
-	excess      int64 // the drops minus the forwarded messages, at that time
-	overflowing int   // how many samples in a row before this one have overflowed
+	excess      int64 // the drops minus the forwarded messages, when the sample began
+	overflowing int   // how many consecutive earlier samples have overflowed
 }
 
 func newOverflowWatch() overflowWatch {
 	return overflowWatch{forwarded: map[uint64]uint64{}, samples: map[uint64]overflowSample{}}
 }
 
-// isOverflowing is called whenever a rule finds a subscription full.
+// isOverflowing updates a subscription's sample, and reports whether local publishers are overflowing the backlog. Call
+// isOverflowing whenever a rule finds the subscription full.
 func (w *overflowWatch) isOverflowing(cur *shard.Cursor, now int64) bool {
 	sample, exists := w.samples[cur.Sub]
 	age := time.Duration(now-sample.began) * time.Millisecond

@@ -18,18 +18,21 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// A transaction's part is one item of a publish stream. Its publishes are matched and admitted like any others, but
-// together: if one is refused, or the part is only prepared, the batch's projections are rolled back.
+// A part consists of a transaction's publishes and outcomes in one shard, and is one item of a publish stream. The part's
+// publishes are matched and admitted like other publishes, but atomically: if any publish is refused, or the part is only
+// prepared, the batch's projections (see Ingest.project) are rolled back.
 
 // batchPart is a transaction's part in a batch.
 type batchPart struct {
-	request   *pb.TransactionPart
-	items     []rpc.PublishItem
-	prepared  *preparedPart // set instead of request if the batch commits a part that was prepared earlier
-	payer     string        // the user that is charged for it
-	refusal   *pb.Refusal   // set if it lacks an upload, or its publishes exceed work.MaxTransaction
-	uploads   []uint64      // that hold the tails of items
-	publishes []publish     // their operations follow the part's own; nil once the batch is known not to store them
+	request  *pb.TransactionPart
+	items    []rpc.PublishItem
+	prepared *preparedPart // set instead of request if the batch commits a part that was prepared earlier
+	payer    string        // the user that is charged for the part
+	refusal  *pb.Refusal   // set if an upload is missing, or the publishes exceed work.MaxTransaction
+	uploads  []uint64      // the uploads that hold the tails of items
+	// The operations of these publishes follow the part's operation. The slice is nil once the batch is known not to store the
+	// messages.
+	publishes []publish
 }
 
 // decodePart decodes and validates the payload of a stream item.
@@ -39,7 +42,7 @@ func (in *Ingest) decodePart(payload []byte) (*batchPart, error) {
 		return nil, err
 	}
 	invalid := func(shard uint32) bool { return shard == rpc.MetaGroup || shard > in.cfg.ShardCount }
-	// A transaction with a single part has no ID. Of several parts, only the decider's lists the participants.
+	// A transaction with a single part has no ID. If there are several parts, only the decider's part lists the participants.
 	decides := request.Id != nil && request.Id.Decider == in.cfg.Shard
 	badDecider := request.Id != nil && invalid(request.Id.Decider)
 	listsParticipants := len(request.Participants) > 0
@@ -63,8 +66,8 @@ func (in *Ingest) partIsReady(s *Stream, item *rpc.PublishItem) bool {
 	return s.deliveries.Ready(s.part.request.Outcomes)
 }
 
-// takePart adds a part to the batch and matches its publishes to topics. s is nil for a prepared part. It returns
-// false, and adds nothing, if a new part has to wait for its publisher's slot in work.WideSlots.
+// takePart adds a part to the batch, and matches the part's publishes to feeds. s is nil for a prepared part. takePart returns
+// false, and adds nothing, if a new part has to wait for the publisher's slot in work.WideSlots.
 func (in *Ingest) takePart(s *Stream, item rpc.PublishItem, part *batchPart, feeds batchFeeds) (taken bool) {
 	workBefore := in.work
 	if part.prepared != nil {
@@ -75,24 +78,24 @@ func (in *Ingest) takePart(s *Stream, item rpc.PublishItem, part *batchPart, fee
 		in.work += work.Times(len(part.request.Outcomes), work.Record)
 		if !in.completeUploads(s, part) {
 			part.refusal = shard.LateRefusal()
-			part.items = nil // their sizes are unverified, and must not count toward any total
+			part.items = nil // the sizes are unverified, and must not count toward any total
 		}
 	}
 	switch fit := in.matchPart(s, part, feeds, in.work+work.MaxTransaction); {
 	case fit == len(part.items):
 		// The whole part is within work.MaxTransaction.
 	case part.prepared != nil && in.cfg.Machine.ReboundSince(part.prepared.PreparedPart):
-		// The topics of the prepare may no longer include every subscription that existed then (G1).
+		// After a rebind, the feeds that the prepare has recorded may no longer cover every subscription that existed then (G1).
 		in.matchPart(s, part, feeds, math.MaxInt64)
 	case part.prepared != nil:
-		// New views have made the part too wide, but its transaction has committed and cannot be refused.
+		// New views have made the part too wide (too much work), but the transaction has committed and cannot be refused.
 		in.matchAsPrepared(part, feeds)
 	default:
 		part.refusal = tooWideRefusal(fit, len(part.items))
 		part.publishes = nil
 	}
 	isWide := in.work-workBefore >= work.LongCommand && part.refusal == nil
-	// takeDecidedParts has dealt with the slot of a prepared part.
+	// For a prepared part, takeDecidedParts has already taken the slot.
 	if isWide && part.prepared == nil && !in.wide.Take(item.Publisher()) {
 		return false
 	}
@@ -107,8 +110,8 @@ func (in *Ingest) takePart(s *Stream, item rpc.PublishItem, part *batchPart, fee
 	return true
 }
 
-// completeUploads is completeUpload for the publishes of a part. An upload is missing if its stream has expired, or if the
-// router has stopped waiting for the part.
+// completeUploads is completeUpload for the publishes of a part. An upload is missing if the upload's stream has expired, or if
+// the router has stopped waiting for the part.
 func (in *Ingest) completeUploads(s *Stream, part *batchPart) bool {
 	for i := range part.items {
 		item := &part.items[i]
@@ -128,12 +131,12 @@ func hasKeys(publishes []publish) bool {
 	return slices.ContainsFunc(publishes, func(p publish) bool { return p.item.Key != nil })
 }
 
-// matchPart matches a part's publishes to topics, and returns how many of them fit until the batch's work exceeds limit.
+// matchPart matches a part's publishes to feeds, and returns how many publishes fit before the batch's work exceeds limit.
 func (in *Ingest) matchPart(s *Stream, part *batchPart, feeds batchFeeds, limit time.Duration) (fit int) {
 	part.publishes = make([]publish, 0, len(part.items))
 	for _, item := range part.items {
 		p := publish{item: item, payer: part.payer, feed: in.feedsOn(feeds, item.Address), complete: true, decided: part.prepared != nil}
-		// A prepared part has no session. Its publishes were authorized when it was prepared.
+		// A prepared part has no session. The publishes were authorized during the prepare.
 		p.denied = s != nil && !s.MayPublish(item.Address, item.Payload)
 		if !p.denied {
 			in.match(&p)
@@ -146,8 +149,8 @@ func (in *Ingest) matchPart(s *Stream, part *batchPart, feeds batchFeeds, limit 
 	return len(part.publishes)
 }
 
-// matchAsPrepared matches a decided part that new views have made too wide. It can no longer be refused, so it leaves those
-// views out. G2 allows that, because the commit was requested before they were created.
+// matchAsPrepared matches a decided part that new views have made too wide. The part can no longer be refused, so the new views
+// are left out. G2 allows that, because the commit was requested before these views were created.
 func (in *Ingest) matchAsPrepared(part *batchPart, feeds batchFeeds) {
 	part.publishes = part.publishes[:0]
 	for _, item := range part.items {
@@ -155,7 +158,7 @@ func (in *Ingest) matchAsPrepared(part *batchPart, feeds batchFeeds) {
 		p := publish{item: item, payer: part.payer, feed: t, into: t.asSlice(), complete: true, decided: true}
 		part.publishes = append(part.publishes, p)
 	}
-	// The reservations say which publishes each other view selected at the prepare.
+	// The reservations record which publishes each filtered feed selected when the part was prepared.
 	for _, r := range part.prepared.Transaction.Reservations {
 		stored, ok := in.cfg.Machine.Feed(r.Feed)
 		if !ok {
@@ -168,7 +171,7 @@ func (in *Ingest) matchAsPrepared(part *batchPart, feeds batchFeeds) {
 	}
 }
 
-// takeDecidedParts adds the prepared parts that are to commit to the batch.
+// takeDecidedParts adds to the batch the prepared parts whose transactions have committed.
 func (in *Ingest) takeDecidedParts(b *batch.Batch, feeds batchFeeds) {
 	var waiting []*preparedPart
 	for !in.batchFull(b) {
@@ -178,7 +181,7 @@ func (in *Ingest) takeDecidedParts(b *batch.Batch, feeds batchFeeds) {
 		}
 		item := rpc.PublishItem{User: p.Transaction.User}
 		if p.isWide() && !in.wide.Take(item.Publisher()) {
-			waiting = append(waiting, p) // for a later batch, at the next tick at the latest
+			waiting = append(waiting, p) // retried in a later batch, by the next tick at the latest
 			continue
 		}
 		b.Size += int(p.PayloadBytes) + batch.OpBytes
@@ -188,7 +191,7 @@ func (in *Ingest) takeDecidedParts(b *batch.Batch, feeds batchFeeds) {
 			in.cooldowns.Add(item.Publisher())
 		}
 		if in.batchFull(b) {
-			// This user has filled the batch, so the parts of others go first in the next one.
+			// This user has filled the batch, so other users' parts go first in the next batch.
 			in.transactions.endTurn(p.Transaction.User)
 		}
 	}
@@ -197,11 +200,11 @@ func (in *Ingest) takeDecidedParts(b *batch.Batch, feeds batchFeeds) {
 	}
 }
 
-// decidePart adds the operation of a part to the command, followed by those of its publishes if it commits.
+// decidePart adds the operation of a part to the command. If the part commits, the operations of the part's publishes follow.
 //
-// The only way to learn whether all publishes are admitted is to decide them, which changes the batch. So decidePart
-// saves that state first. A part that commits keeps the changes. One that is refused or only prepared undoes them, and
-// leaves a single operation in the command.
+// The only way to learn whether all publishes are admitted is to decide each publish, which changes the batch's state. decidePart
+// therefore saves that state first. If the part commits, the changes stay. If the part is refused or only prepared, decidePart
+// restores the state, and leaves a single operation in the command.
 func (in *Ingest) decidePart(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusal *pb.Refusal) {
 	part := p.part
 	at := len(b.Cmd.Publish)
@@ -225,12 +228,12 @@ func (in *Ingest) decidePart(b *batch.Batch, p *publish, lastSeq *uint64, nodeRe
 		// If a limit refuses a part that could never fit, the client must learn that a retry is useless.
 		oversized := before.oversized(part.publishes)
 		refusal = in.decidePublishes(b, part, lastSeq, nodeRefusal)
-		if oversized != nil && model.Reason(refusal.GetReason()) == model.ReasonLimit { // it may fit without its duplicates
+		if oversized != nil && model.Reason(refusal.GetReason()) == model.ReasonLimit { // the part may fit without its duplicates
 			refusal = oversized
 		}
 	}
 	if refusal == nil && x.Step == pb.ShardTransaction_PREPARE {
-		// The publishes are not stored yet, but they reserve their room so that the commit finds it.
+		// The publishes are not stored yet, but reserve room so that the commit will fit.
 		x.Reservations = before.added(part.publishes)
 		refusal = in.transactions.reserve(x, len(part.request.Publishes))
 	}
@@ -242,7 +245,7 @@ func (in *Ingest) decidePart(b *batch.Batch, p *publish, lastSeq *uint64, nodeRe
 		}
 	}
 
-	// The command stores none of the publishes. Those of a prepared part still count toward this batch's quotas.
+	// The command stores none of the publishes. The publishes of a prepared part still count toward this batch's quotas.
 	*lastSeq = before.restore(refusal != nil)
 	if refusal != nil {
 		op.Decision = shard.DecisionRefuse
@@ -251,7 +254,7 @@ func (in *Ingest) decidePart(b *batch.Batch, p *publish, lastSeq *uint64, nodeRe
 	} else {
 		*lastSeq++ // a prepare takes a seq
 		if len(part.items) > 0 {
-			op.Payload = part.request.Publishes // the commit reads them back
+			op.Payload = part.request.Publishes // the commit reads the publishes back
 		}
 	}
 	clear(b.Cmd.Publish[at:])
@@ -259,7 +262,7 @@ func (in *Ingest) decidePart(b *batch.Batch, p *publish, lastSeq *uint64, nodeRe
 	part.publishes = nil
 }
 
-// checkPart returns the operation for a part, or a refusal that needs no decision on its publishes.
+// checkPart returns the operation for a part, or a refusal that does not depend on admitting the part's publishes.
 func (in *Ingest) checkPart(b *batch.Batch, s *Stream, part *batchPart) (x *shard.Transaction, refusal *pb.Refusal) {
 	if part.refusal != nil {
 		return nil, part.refusal
@@ -291,7 +294,7 @@ func (in *Ingest) decidePublishes(b *batch.Batch, part *batchPart, lastSeq *uint
 	return nil
 }
 
-// projections is a copy of what decide changes, for the topics of a part.
+// projections is a copy of the state that decide changes in the feeds of a part, so that decidePart can roll back.
 type projections struct {
 	lastSeq uint64
 	feeds   []*batchFeed
@@ -313,7 +316,7 @@ func saveProjections(publishes []publish, lastSeq uint64) *projections {
 				continue
 			}
 			saved := savedFeed{t.FeedAppend, slices.Clone(t.quotas), t.keys}
-			// The keys are maps, which decide changes in place. A part without keys leaves them alone.
+			// The keys are maps, which decide changes in place. A part without keys does not change the maps.
 			if copyKeys {
 				saved.keys = batchKeys{}
 				for producer, k := range t.keys {
@@ -327,8 +330,8 @@ func saveProjections(publishes []publish, lastSeq uint64) *projections {
 	return p
 }
 
-// oversized returns a refusal if publishes would exceed a limit with overflow reject even in an empty backlog, so that a
-// retry cannot help. Call it before they are decided.
+// oversized returns a refusal if publishes would exceed a limit with overflow reject even in an empty backlog, so that a retry
+// cannot help. Call oversized before the publishes are decided.
 func (p *projections) oversized(publishes []publish) *pb.Refusal {
 	sizes := map[*batchFeed]shard.Totals{}
 	for i := range publishes {
@@ -359,8 +362,8 @@ func (p *projections) oversized(publishes []publish) *pb.Refusal {
 	return nil
 }
 
-// added returns what publishes have projected into each topic since the copy was made. The list is sorted by topic, as a
-// publish's topics must be.
+// added returns a reservation for the messages that publishes have projected into each feed since the copy was made. The list is
+// sorted by feed ID, as the feeds of a publish must be.
 func (p *projections) added(publishes []publish) (list []*pb.ShardReservation) {
 	selected := map[*batchFeed][]uint32{}
 	for i := range publishes {
@@ -379,8 +382,7 @@ func (p *projections) added(publishes []publish) (list []*pb.ShardReservation) {
 	return list
 }
 
-// restore rolls the topics back and returns the last seq. Unless quotas is set, the messages stay counted toward
-// limits.
+// restore rolls the feeds back, and returns the saved last seq. Unless quotas is set, the messages still count toward limits.
 func (p *projections) restore(quotas bool) (lastSeq uint64) {
 	for t, saved := range p.saved {
 		t.FeedAppend = saved.FeedAppend
@@ -392,7 +394,7 @@ func (p *projections) restore(quotas bool) (lastSeq uint64) {
 	return p.lastSeq
 }
 
-// partApplied acts on the result of a part. ops and results start with the part's own.
+// partApplied acts on the result of a part. ops[0] and results[0] belong to the part itself, and the part's publishes follow.
 func (in *Ingest) partApplied(
 	part *batchPart, ops []shard.StreamPublish, results []shard.PublishResult, at int64, payloads *message.Arena,
 ) {
@@ -414,13 +416,13 @@ func (in *Ingest) partApplied(
 		in.transactions.remove(part.prepared, true)
 	case x.Step == pb.ShardTransaction_PREPARE:
 		prepared, ok := in.cfg.Machine.Transactions.Prepared(shard.TransactionIDFromProto(x.Id))
-		if !ok { // the same command has aborted it
+		if !ok { // the same command has aborted the part
 			prepared.ShardPreparedRecord = &pb.ShardPreparedRecord{Transaction: x}
 		}
 		in.transactions.add(prepared)
 	default:
-		// The part has committed at once. It is either the only one or the decider's, whose participants must now
-		// finish.
+		// The part has committed without a prepare. It is either the transaction's only part, or the decider's part, in which
+		// case the participants must commit next.
 		in.settlements.Release(x.Settlements, true)
 		in.cfg.Metrics.TransactionEnded(true)
 		if len(x.Participants) > 0 {

@@ -13,21 +13,21 @@ const senderQuantum = 64 << 10
 
 // publish is one publish in a batch.
 type publish struct {
-	stream   *Stream    // nil unless it is an item of a publish stream
-	part     *batchPart // set, instead of the fields after item, if it is a transaction's part
+	stream   *Stream    // nil unless the publish is an item of a publish stream
+	part     *batchPart // set for a transaction's part; the fields after item are then unused
 	item     rpc.PublishItem
-	feed     *batchFeed   // the address's topic without a selector
-	into     []*batchFeed // the topics that store it
-	payer    string       // the user that is charged for it
-	deferred bool         // its publisher has used up its turn; it has no topic
-	complete bool         // false if it refers to an upload that is not completely stored
-	denied   bool         // its router may not publish it
-	decided  bool         // its transaction has committed, so nothing refuses it
+	feed     *batchFeed   // the address's unfiltered feed
+	into     []*batchFeed // the feeds that store the message
+	payer    string       // the user that is charged for the publish
+	deferred bool         // the publisher has used up its turn; feed is nil
+	complete bool         // false if the publish refers to an upload that is not completely stored
+	denied   bool         // the router is not authorized to publish the message
+	decided  bool         // the transaction has committed, so the publish cannot be refused
 
-	receiversDecide bool // it is from a broker, and only a non-durable receiver can justify taking it
+	receiversDecide bool // the message is from a broker, and was taken only for a non-durable receiver
 }
 
-// sizeIn returns what a publish adds to the totals of one of its topics.
+// sizeIn returns what the publish adds to the totals of feed t.
 func (p *publish) sizeIn(t *batchFeed) shard.Totals {
 	size := shard.Size(len(p.item.Payload) + int(p.item.TailSize))
 	return size.WithAddress(t.view.Recorded(p.item.Address))
@@ -61,7 +61,7 @@ func (in *Ingest) takeFromSessions(b *batch.Batch, feeds batchFeeds) {
 			s.queue = nil
 			s.sending = false
 		case waits:
-			// The session rejoins senders after the loop, which would otherwise spin on it.
+			// The session rejoins senders only after the loop, because the loop would otherwise spin.
 			waiting = append(waiting, s)
 		default:
 			in.senders.Push(s)
@@ -72,15 +72,18 @@ func (in *Ingest) takeFromSessions(b *batch.Batch, feeds batchFeeds) {
 	}
 }
 
-// CollectPublishes fills the batch with publishes, and decides on each.
+// CollectPublishes fills the batch with publishes, and admits or refuses each publish. There are three passes:
 //
-// It works in three passes. The first takes publishes and matches them to topics, which gives each topic an upper bound
-// on its growth. The second finds the subscriptions that this growth may take to a limit, and decides on the publishes
-// in order. The third evicts what the admitted messages push over a limit, in the same command (G6).
+//  1. Take publishes and match them to feeds, which gives an upper bound on each feed's growth.
+//  2. Find the subscriptions that this growth may take to a limit, and decide on the publishes in order.
+//  3. Evict, in the same command, the messages that the admitted messages push over a limit (G6).
+//
+// For example, a batch offers 10 messages to a backlog of 995 with a max-messages of 1,000. With overflow reject, pass 2 admits 5
+// and refuses 5. With drop-oldest and no consumer, pass 2 admits all 10, and pass 3 evicts the oldest 5.
 func (in *Ingest) CollectPublishes(b *batch.Batch) {
 	feeds := batchFeeds{}
 	in.cooldowns.StartBatch(in.cfg.Epoch.Now())
-	// Either source can fill every batch, so they go first in turn.
+	// Decided parts or sessions alone could fill every batch, so the two take turns going first.
 	in.decidedFirst = !in.decidedFirst
 	if in.decidedFirst {
 		in.takeDecidedParts(b, feeds)
@@ -88,7 +91,8 @@ func (in *Ingest) CollectPublishes(b *batch.Batch) {
 	in.takeFromSessions(b, feeds)
 	in.takeDecidedParts(b, feeds)
 	if len(in.proposedPublishes) == 0 {
-		// Items that wait may have looked up topics, and no command may follow to reset this.
+		// Waiting items may have looked up feeds. Reset that state here, because there may be no command, and so no call to
+		// Applied.
 		in.proposedFeeds = queue.Emptied(in.proposedFeeds)
 		in.work = 0
 		return
@@ -119,11 +123,11 @@ func (in *Ingest) CollectPublishes(b *batch.Batch) {
 	}
 }
 
-// takeFrom takes up to one quantum of a session's publishes, in order, and matches them to topics. It reports
-// whether it has stopped at an item that has to wait for a later batch.
+// takeFrom takes up to one quantum of a session's publishes, in order, and matches them to feeds. waits is true if takeFrom has
+// stopped at an item that must wait for a later batch.
 //
-// Every item with the stream's next number joins the batch, even a deferred or canceled one, because the state machine
-// accepts only consecutive numbers.
+// Every item with the stream's next number joins the batch, even a deferred or canceled item, because the state machine accepts
+// only consecutive numbers.
 func (in *Ingest) takeFrom(b *batch.Batch, stream *Stream, feeds batchFeeds) (waits bool) {
 	firstRepeated := uint64(0)
 	taken := 0
@@ -131,16 +135,17 @@ func (in *Ingest) takeFrom(b *batch.Batch, stream *Stream, feeds batchFeeds) (wa
 	hasQuantum := func() bool { return taken < senderQuantum && stream.turns.HasQuantum() }
 	for len(stream.queue) > 0 && !stream.Closed && hasQuantum() && !in.batchFull(b) {
 		item := &stream.queue[0][0]
-		// Topics with a disk limit share a rate. Once it is used up, their publishes and all transaction parts wait.
+		// Feeds with a disk limit share a rate limit. Once the rate is used up, publishes to these feeds and all transaction
+		// parts wait.
 		if waits = in.waitsForChurn(item, feeds); waits {
 			break
 		}
-		// Only the next item is examined. The switch below deals with repeats and gaps.
+		// Only an item with the next number is examined. The switch below handles repeats and gaps.
 		isNext := item.StreamSeq == stream.next
 		deferred := isNext && stream.turns.Defers(item, stream.lastQueued(), in.cooldowns.Remaining(item) > 0)
 		isPart := isNext && item.Transaction && !item.Canceled && !deferred
-		// A part waits while the links of its outcomes are attaching. partIsReady also decodes it into stream.part,
-		// and resets the session if it is malformed.
+		// A part waits while the links of its outcomes are attaching. partIsReady also decodes the part into stream.part, and
+		// resets the session if the part is malformed.
 		if waits = isPart && !in.partIsReady(stream, item); waits {
 			break
 		}
@@ -149,14 +154,14 @@ func (in *Ingest) takeFrom(b *batch.Batch, stream *Stream, feeds batchFeeds) (wa
 		stream.queuedBytes.Add(-size)
 		switch {
 		case item.StreamSeq < stream.next:
-			// The router has resent a number that is used. The item must not be stored again, and ackRepeated answers
-			// it.
+			// The router has resent a number that is already used. The item must not be stored again, so ackRepeated acknowledges
+			// it below.
 			if firstRepeated == 0 {
 				firstRepeated = item.StreamSeq
 			}
 			continue
 		case item.StreamSeq > stream.next:
-			// Storing the item would let it overtake the missing ones (G3). The next Welcome says where to resume.
+			// Storing the item would let it overtake the missing items (G3). The next Welcome tells the router where to resume.
 			stream.Reset("gap in the publish stream")
 			return false
 		}
@@ -170,7 +175,7 @@ func (in *Ingest) takeFrom(b *batch.Batch, stream *Stream, feeds batchFeeds) (wa
 		}
 		switch {
 		case deferred:
-			// The command records only a refusal, so the payload does not count toward its size.
+			// The command records only a refusal, so the payload does not count toward the command's size.
 			size = batch.OpBytes
 			numbered := rpc.PublishItem{StreamSeq: item.StreamSeq, User: item.User, Client: item.Client}
 			p := publish{stream: stream, item: numbered, deferred: true}
@@ -182,7 +187,7 @@ func (in *Ingest) takeFrom(b *batch.Batch, stream *Stream, feeds batchFeeds) (wa
 		}
 		stream.part = nil
 		stream.turns.Charge(item, in.work-workBefore)
-		// This item alone makes the command long, so its publisher rests afterwards; see work.Rests.
+		// This item alone makes the command long, so the publisher gets a cooldown afterward; see work.Cooldowns.
 		if in.work-workBefore >= work.LongCommand && !deferred {
 			in.cooldowns.Add(item.Publisher())
 		}
@@ -200,7 +205,7 @@ func (in *Ingest) takePublish(s *Stream, item *rpc.PublishItem, feeds batchFeeds
 	p := publish{stream: s, item: *item, payer: s.Payer(item.User), feed: in.feedsOn(feeds, item.Address)}
 	p.complete = in.completeUpload(s, item)
 	if !p.complete {
-		p.item.TailSize = 0 // it is unverified, and must not count toward any total
+		p.item.TailSize = 0 // the size is unverified, and must not count toward any total
 	}
 	p.denied = !item.Canceled && !s.MayPublish(item.Address, item.Payload)
 	if !item.Canceled && !p.denied {

@@ -11,19 +11,20 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// quota tracks the backlog of a subscription while publishes are admitted: one with overflow reject, or one that a rule waits for.
+// quota tracks a subscription's backlog while a batch admits publishes. The subscription either has overflow reject, or may make
+// a broker rule or forwarding rule wait (see hasRoom).
 type quota struct {
 	cur     *shard.Cursor
 	backlog shard.Totals
-	reached bool // it has refused a publish, or is exactly at a limit
+	reached bool // the quota has refused a publish, or the backlog is exactly at a limit
 
 	counted int // for hasRoom: how many of the batch's messages backlog includes
 
 	updates *lastvalue.Forecast // nil without last-value
 }
 
-// mayReplace reports whether a publish can take the room of the message that it supersedes. That of a transaction cannot,
-// because the message may be in flight by the time of the commit. The first part of an upload has no key.
+// mayReplace reports whether a publish may use the room of the message that it supersedes. A transaction's publish may not,
+// because the superseded message may be in flight by the time of the commit. The first part of an upload has no key.
 func (q *quota) mayReplace(p *publish) bool { return q.updates != nil && p.stream != nil }
 
 // checkQuota returns a refusal if a publish of the given size does not fit, and otherwise nil.
@@ -71,9 +72,9 @@ func (q quota) messagesLeft() uint64 {
 }
 func (q quota) bytesLeft() uint64 { return q.maxBytes() - min(q.backlog.Bytes, q.maxBytes()) }
 
-// splitQuotas finds the few quotas that decide on publishes, so that a message need not visit every subscription. All
-// backlogs of a topic grow alike, so those with the least room refuse first, and those with the lowest limits say whether a
-// transaction can ever fit.
+// splitQuotas finds the few tight quotas that decide on publishes, so that a message need not visit every subscription. All
+// backlogs of a feed grow alike, so the quotas with the least room refuse first, and the quotas with the lowest limits determine
+// whether a transaction can ever fit. Even with 1,000 subscriptions, at most 4 quotas are tight.
 func splitQuotas(all []quota) (tight, slack []quota) {
 	measures := [...]func(quota) uint64{quota.messagesLeft, quota.bytesLeft, quota.maxMessages, quota.maxBytes}
 	if len(all) <= len(measures) {

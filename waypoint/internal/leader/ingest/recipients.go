@@ -6,23 +6,25 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// A subscription whose pattern matches a dead-letter queue gets copies of the dead letters, and may also produce some. Those
-// keep their room in its backlog until they are moved. So with overflow reject, a full one could wait for itself, or several
-// for each other, even across shards (G14). Two rules prevent that:
+// A subscription whose pattern matches a dead-letter queue gets copies of the dead letters, and may also produce dead letters of
+// its own. A dead letter occupies room in the source backlog until the move succeeds. With overflow reject, a full subscription
+// could therefore wait for itself, or several subscriptions could wait for each other, even across shards (G14). Two rules
+// prevent such a deadlock:
 //
-//  1. A subscription does not get its own dead letters. Those messages have just failed in it.
-//  2. A subscription that fails to move its own dead letters refuses no others. It drops the copies that do not fit, and
-//     reports a gap. Every subscription in a cycle fails, so this ends the cycle without having to find it.
+//  1. A subscription does not get its own dead letters, which have just failed in that subscription.
+//  2. A subscription that fails to move its own dead letters does not refuse other dead letters. Instead, the subscription drops
+//     the copies that do not fit, and reports a gap. Moves fail in every subscription of a cycle, so this rule breaks the cycle
+//     without having to detect it.
 //
-// Storing the copy anyway would break the limit (G6). A subscription on the queue's own address needs neither rule, because
-// a dead letter is never dead-lettered again.
+// Storing the copy anyway would exceed the limit (G6). A subscription on the queue's own address needs neither rule, because a
+// dead letter is never dead-lettered again.
 
-// isDeadLetterCopy reports whether p is a dead letter, and t the topic of a pattern.
+// isDeadLetterCopy reports whether p is a dead letter, and t is the feed of a pattern.
 func (p *publish) isDeadLetterCopy(t *batchFeed) bool {
 	return p.item.DeadLetterOf != 0 && t.view.Address != p.item.Address
 }
 
-// tooSmallFor returns the subscriptions of t that drop p because it can never fit their backlogs, with the causes.
+// tooSmallFor returns the subscriptions of t that drop p because p would not fit even into an empty backlog, with the causes.
 func (in *Ingest) tooSmallFor(p *publish, t *batchFeed) map[uint64]model.Cause {
 	size := p.sizeIn(t).Bytes
 	if t.largestMessage == 0 || size <= t.largestMessage {
@@ -31,7 +33,7 @@ func (in *Ingest) tooSmallFor(p *publish, t *batchFeed) map[uint64]model.Cause {
 	return in.cfg.Machine.TooSmallFor(t.ID, size)
 }
 
-// recipients returns which subscriptions of t get p, if it is the next message there. The result has no position.
+// recipients returns which subscriptions of t get p, assuming that p is t's next message. The result's field At is not set.
 func (in *Ingest) recipients(p *publish, t *batchFeed, targetSub uint64) limiter.TargetedMessage {
 	target := limiter.TargetedMessage{Sub: targetSub, Except: p.echoesIn(t), NoRoom: in.tooSmallFor(p, t)}
 	if !p.isDeadLetterCopy(t) {

@@ -11,21 +11,23 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// feedSelector is the parsed selector of a topic. All subscriptions with the same address and selector share one topic,
-// so each selector is evaluated once per message.
+// feedSelector is the parsed selector of a feed. All subscriptions with the same address and selector share one feed, so each
+// selector is evaluated once per message.
 type feedSelector struct {
-	parsed    *selector.Selector // nil if it cannot be parsed; it then matches everything
-	unmatched uint64             // messages that it has rejected in this epoch
+	parsed    *selector.Selector // nil if the selector cannot be parsed; every message then matches
+	unmatched uint64             // messages that the selector has rejected in this epoch
 }
 
-// match sets the topics that would store a publish: the unfiltered one, and then the others that select it.
+// match sets p.into to the feeds that would store a publish: the unfiltered feed first, and then the filtered feeds that select
+// the message.
 func (in *Ingest) match(p *publish) {
 	p.into = p.feed.asSlice()
 	if len(p.feed.selected) > 0 {
 		p.into = in.appendSelected(slices.Clone(p.into), p)
 		in.work += p.storeWork()
 	}
-	// Each subscription with last-value may drop a message. The size of the batch bounds that work for a topic's first.
+	// Each subscription with last-value may drop a message. A feed's first such subscription is not counted, because the batch's
+	// size already bounds that work.
 	drops := 0
 	for _, t := range p.into {
 		drops += max(in.cfg.LastValues.Subscribers(t.ID)-1, 0)
@@ -33,7 +35,7 @@ func (in *Ingest) match(p *publish) {
 	if drops > 0 && in.parseValueKey(p) != (model.Digest{}) {
 		in.work += work.Times(drops, work.Record)
 	}
-	// A message that is too large for some subscriptions costs a drop in each of them, and a check in all the others.
+	// A message that is too large for some subscriptions costs a drop in each of these, and a check in all other subscriptions.
 	for _, t := range p.into {
 		if tooSmall := len(in.tooSmallFor(p, t)); tooSmall > 0 {
 			in.work += work.Times(tooSmall, work.Record) + work.Times(t.cursors, work.Recipient)
@@ -41,7 +43,7 @@ func (in *Ingest) match(p *publish) {
 	}
 }
 
-// offer counts a matched publish toward its topics. Call it before the publish or its part joins proposedPublishes.
+// offer counts a matched publish toward its feeds. Call offer before the publish, or its part, joins proposedPublishes.
 func (in *Ingest) offer(p *publish) {
 	for _, t := range p.into {
 		if t.offered.Messages == 0 {
@@ -51,11 +53,11 @@ func (in *Ingest) offer(p *publish) {
 		in.offerEcho(p, t)
 		if p.item.TargetSub != 0 {
 			t.hasTargeted = true
-			in.work += work.Times(t.cursors-1, work.Record) // all other subscriptions drop it
+			in.work += work.Times(t.cursors-1, work.Record) // all other subscriptions drop the message
 		}
 		if p.isDeadLetterCopy(t) {
 			t.hasTargeted = true
-			in.work += work.Times(t.cursors, work.Record) // each subscription may have to drop it
+			in.work += work.Times(t.cursors, work.Record) // each subscription may have to drop the message
 		}
 	}
 	if p.item.Key != nil {
@@ -63,8 +65,8 @@ func (in *Ingest) offer(p *publish) {
 	}
 }
 
-// appendSelected appends the topics whose selector matches a publish. A malformed message matches all, because storing
-// it is safer than losing it. So does a targeted message, which resolveTarget narrows down later.
+// appendSelected appends the feeds whose selector matches a publish. A malformed message matches all feeds, because storing a
+// message is safer than losing it. A targeted message also matches all feeds, and resolveTarget narrows the list later.
 func (in *Ingest) appendSelected(into []*batchFeed, p *publish) []*batchFeed {
 	var head amqp.Sections
 	var message selector.Message
@@ -72,7 +74,7 @@ func (in *Ingest) appendSelected(into []*batchFeed, p *publish) []*batchFeed {
 	scanned := false
 	for _, t := range p.feed.selected {
 		if t.view.Selector == "" {
-			// This is the topic of a pattern that has no selector.
+			// This is the feed of a pattern that has no selector.
 			into = append(into, t)
 			continue
 		}
@@ -94,8 +96,8 @@ func (in *Ingest) appendSelected(into []*batchFeed, p *publish) []*batchFeed {
 	return into
 }
 
-// selectorOf parses a topic's selector once per epoch. Meta has validated it, so it fails only for the syntax of a newer
-// version.
+// selectorOf parses a feed's selector once per epoch. Meta has validated the selector, so parsing fails only for syntax from a
+// newer version.
 func (in *Ingest) selectorOf(t *batchFeed) *feedSelector {
 	s := in.selectors[t.ID]
 	if s != nil {
@@ -112,7 +114,7 @@ func (in *Ingest) selectorOf(t *batchFeed) *feedSelector {
 	return s
 }
 
-// Unmatched returns how many messages a topic's selector has rejected in this epoch.
+// Unmatched returns how many messages a feed's selector has rejected in this epoch.
 func (in *Ingest) Unmatched(feed uint64) uint64 {
 	if s := in.selectors[feed]; s != nil {
 		return s.unmatched
@@ -120,10 +122,10 @@ func (in *Ingest) Unmatched(feed uint64) uint64 {
 	return 0
 }
 
-// ForgetSelector must be called when a topic is deleted, or gets another selector.
+// ForgetSelector discards a feed's parsed selector. It must be called when the feed is deleted, or gets another selector.
 func (in *Ingest) ForgetSelector(feed uint64) { delete(in.selectors, feed) }
 
-// filteredFeeds lists the topics, except for the unfiltered one, that store the publish.
+// filteredFeeds lists the feeds that store the publish, except for the unfiltered feed.
 func (p *publish) filteredFeeds() (feeds []shard.FilteredFeed) {
 	for _, t := range p.into {
 		if t != p.feed {
@@ -133,7 +135,7 @@ func (p *publish) filteredFeeds() (feeds []shard.FilteredFeed) {
 	return feeds
 }
 
-// storeWork returns the work of storing a matched publish in all but the first of its topics.
+// storeWork returns the work of storing a matched publish in all feeds but the first.
 func (p *publish) storeWork() time.Duration {
 	each := work.Record + work.Address(p.item.Address)
 	if p.item.Key != nil {
@@ -141,7 +143,7 @@ func (p *publish) storeWork() time.Duration {
 	}
 	total := work.Times(max(len(p.into)-1, 0), each)
 	for _, t := range p.into {
-		total += work.List(t.view.Address) // Apply matches the address again, also for the first topic
+		total += work.List(t.view.Address) // Apply matches the address again, even for the first feed
 	}
 	return total
 }

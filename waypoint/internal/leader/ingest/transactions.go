@@ -20,25 +20,30 @@ import (
 )
 
 const (
-	// A leader asks the decider about a part that it has held for PrepareTimeout, which outlasts a failover of the
-	// decider. If the part's router has no session, it asks after OrphanTimeout. A diagnosis reports a part from that
-	// age on.
+	// A participant asks the decider about a part that has been prepared for PrepareTimeout, which outlasts a failover of the
+	// decider. If the part's router has no session, the participant asks after OrphanTimeout. A diagnosis reports a part once the
+	// part is as old as OrphanTimeout.
 	PrepareTimeout = 10 * time.Second
 	OrphanTimeout  = time.Second
 
-	// A shard refuses further transactions with other shards while its prepared parts, or its decisions, exceed these.
+	// A shard refuses further multi-shard transactions while its prepared parts exceed MaxPreparedBytes, or its decisions exceed
+	// MaxDecisions.
 	MaxPreparedBytes = 32 << 20
 	MaxDecisions     = 16 << 10
-	// PreparedOverhead is the memory that is charged for a prepared part and for each of its settlements and reservations.
+	// PreparedOverhead is the memory in bytes that is charged for a prepared part, and again for each settlement and reservation.
 	PreparedOverhead = 256
 )
 
-// Transactions finishes the transactions that involve several shards; ../DESIGN.md describes the protocol. As a
-// participant it holds the locks and reservations of the prepared parts until it learns their decisions. As the decider
-// it answers the participants, and makes them commit.
+// Transactions finishes the two-phase commit of transactions that involve several shards; ../DESIGN.md describes the protocol. As
+// a participant, the leader holds the locks and reservations of each prepared part until the decision is known. As the decider,
+// the leader answers the participants' questions, and makes the participants commit.
 //
-// Every response follows a command, even one that changes nothing, because a deposed leader must not report that it
-// has no part or no decision.
+// For example, a router prepares a part in shard 1, commits the decider's part in shard 2, and crashes. Shard 2 then makes shard
+// 1 commit. If the router had crashed before the decision, shard 1 would ask shard 2 after OrphanTimeout (1 s). Shard 2 would
+// fence the transaction, so that it can never commit, and shard 1 would abort the part.
+//
+// Every response waits for a command, even a command that changes nothing, because a deposed leader must not report that a part
+// or a decision does not exist.
 type Transactions struct {
 	cfg         *Config
 	sessions    *peer.Table
@@ -46,11 +51,11 @@ type Transactions struct {
 
 	prepared      map[shard.TransactionID]*preparedPart
 	PreparedBytes account.Tally           // by user, the memory of the prepared parts
-	Decisions     account.Tally           // that the participants have yet to confirm
-	reserved      map[uint64]shard.Totals // by topic, what the prepared parts will add
+	Decisions     account.Tally           // by user, the decisions that participants have yet to confirm
+	reserved      map[uint64]shard.Totals // by feed, the messages that the prepared parts will add
 
 	unfinishedDecisions []*pb.ShardDecisionRecord // decisions whose participants this leader is not calling yet
-	committing          queue.Ring[*preparedPart] // are decided and read; ingest adds them to a batch
+	committing          queue.Ring[*preparedPart] // parts that are decided and read, for Ingest to add to a batch
 	ends                []transactionEnd          // for the next batch
 
 	proposedEnds    []transactionEnd
@@ -61,27 +66,28 @@ type Transactions struct {
 // replyFunc completes a request with a response or an error. It must be called exactly once.
 type replyFunc = func(response proto.Message, err error)
 
-// charge is an amount that a user holds in transactions.PreparedBytes.
+// charge is an amount that a user holds in Transactions.PreparedBytes.
 type charge struct {
 	user  string
 	bytes int64
 }
 
-// preparedPart is a part in the state machine, and this leader's progress in finishing it.
+// preparedPart is a prepared part in the state machine, with this leader's progress in finishing the part.
 type preparedPart struct {
 	shard.PreparedPart
 	id        shard.TransactionID
-	since     time.Time // when this leader learned of it
-	resolving bool      // a ResolveTransactionRequest is under way
-	decided   bool      // it is being read, or is in transactions.committing or in a batch
+	since     time.Time // when this leader learned of the part
+	resolving bool      // a ResolveTransactionRequest is in flight
+	decided   bool      // the part is being read, or is in Transactions.committing or in a batch
 	publishes []rpc.PublishItem
-	waiters   []replyFunc // requests to commit it
+	waiters   []replyFunc // pending requests to commit the part
 
-	// reservations are counted in Transactions.reserved. Unlike those of the embedded record, they follow a rebind.
+	// reservations are counted in Transactions.reserved. Unlike the reservations of the embedded record, this list is updated
+	// after a rebind.
 	reservations []*pb.ShardReservation
 }
 
-// transactionEnd is an operation, and the request that waits for it, if any.
+// transactionEnd is an abort, fence or forget operation, with the request that waits for the operation, if any.
 type transactionEnd struct {
 	op    *shard.EndTransaction
 	reply replyFunc
@@ -115,7 +121,7 @@ func preparedSize(x *shard.Transaction, payloadBytes int) int64 {
 	return int64(size)
 }
 
-// add tracks a part that has been prepared. Its messages are locked already.
+// add tracks a part that has been prepared. The part's messages must already be locked.
 func (t *Transactions) add(stored shard.PreparedPart) {
 	p := &preparedPart{PreparedPart: stored, id: shard.TransactionIDFromProto(stored.Transaction.Id), since: time.Now()}
 	t.prepared[p.id] = p
@@ -123,7 +129,7 @@ func (t *Transactions) add(stored shard.PreparedPart) {
 	t.setReservations(p, p.Transaction.Reservations)
 }
 
-// setReservations replaces what a part counts toward the limits of its topics.
+// setReservations replaces the amounts that a part counts toward the limits of its feeds.
 func (t *Transactions) setReservations(p *preparedPart, reservations []*pb.ShardReservation) {
 	for _, r := range p.reservations {
 		t.reserved[r.Feed] = t.reserved[r.Feed].Sub(shard.Totals{Messages: r.Messages, Bytes: r.Bytes})
@@ -137,17 +143,18 @@ func (t *Transactions) setReservations(p *preparedPart, reservations []*pb.Shard
 	}
 }
 
-// Rebound reloads the reservations after a rebind, which copies them if it moves a subscription to another topic.
+// Rebound reloads the reservations after a rebind. A rebind that moves a subscription to another feed copies the reservations to
+// that feed.
 func (t *Transactions) Rebound() {
 	for id, p := range t.prepared {
-		// The command of the rebind may also have aborted the part. Applied then removes it.
+		// The command of the rebind may also have aborted the part, in which case Applied removes the part.
 		if stored, ok := t.cfg.Machine.Transactions.Prepared(id); ok {
 			t.setReservations(p, stored.Transaction.Reservations)
 		}
 	}
 }
 
-// remove releases a part that has been committed or aborted, and answers the requests that wait for it.
+// remove releases a part that has been committed or aborted, and answers the waiting requests.
 func (t *Transactions) remove(p *preparedPart, committed bool) {
 	delete(t.prepared, p.id)
 	t.PreparedBytes.Add(p.Transaction.User, -p.bytes())
@@ -164,7 +171,7 @@ func (p *preparedPart) answer(err error) {
 	p.waiters = nil
 }
 
-// Reserved returns the messages that prepared parts will store in a topic.
+// Reserved returns the messages that prepared parts will store in a feed.
 func (t *Transactions) Reserved(feed uint64) shard.Totals { return t.reserved[feed] }
 
 // admit returns a refusal if the shard must not prepare x or record its decision, and otherwise nil.
@@ -173,7 +180,8 @@ func (t *Transactions) admit(s *Stream, x *shard.Transaction) *pb.Refusal {
 	decides := x.Step != pb.ShardTransaction_PREPARE
 	switch {
 	case t.proposedIDs[id] || !t.cfg.Machine.Transactions.MayRecord(s.id, x):
-		// The part repeats one in this batch, or the state machine would not record it; see "Forgetting" in ../DESIGN.md.
+		// The part duplicates another part in this batch, or the state machine would not record it; see "Forgetting" in
+		// ../DESIGN.md.
 		return shard.LateRefusal()
 	case decides && !t.Decisions.Allows(x.User, 1, MaxDecisions):
 		return noRoomRefusal()
@@ -198,19 +206,20 @@ func noRoomRefusal() *pb.Refusal {
 	return &pb.Refusal{Condition: rpc.OverLimit, Reason: uint32(model.ReasonMemory), RetryAfterMs: rpc.RetryAfterMs}
 }
 
-// decided schedules the participants of a transaction that this shard has committed to be driven.
+// decided records that this shard has committed a transaction as the decider. The next Tick starts to make the participants
+// commit.
 func (t *Transactions) decided(d *pb.ShardDecisionRecord) {
 	t.unfinishedDecisions = append(t.unfinishedDecisions, d)
 	t.Decisions.Add(d.User, 1)
 }
 
-// Finish handles pb.FinishTransactionRequest. A part that does not exist has been committed before, if commit is set,
-// because a transaction is decided only after all of its parts are prepared.
+// Finish handles pb.FinishTransactionRequest. If req.Commit is set and the part does not exist, the part has already been
+// committed, because a transaction is decided only after all parts are prepared.
 func (t *Transactions) Finish(req *pb.FinishTransactionRequest, reply replyFunc) {
 	p := t.prepared[shard.TransactionIDFromProto(req.Id)]
 	if p == nil || !req.Commit {
-		// An abort is proposed even without a part, because the same batch may still prepare it. For a repeated commit
-		// it changes nothing, but keeps a deposed leader from answering.
+		// An abort is proposed even if there is no part, because the same batch may still prepare the part. For a repeated
+		// commit, the abort changes nothing, but keeps a deposed leader from answering.
 		t.end(pb.ShardEndTransaction_ABORT, req.Id, reply)
 		return
 	}
@@ -242,7 +251,7 @@ func (t *Transactions) Finish(req *pb.FinishTransactionRequest, reply replyFunc)
 // nextCommit returns the next prepared part to commit, or nil.
 func (t *Transactions) nextCommit() *preparedPart {
 	for t.committing.Len() > 0 {
-		// Skip a part that has ended while it was queued.
+		// Skip a part that has ended while in the queue.
 		if p := t.committing.Pop(); t.prepared[p.id] == p {
 			return p
 		}
@@ -250,7 +259,7 @@ func (t *Transactions) nextCommit() *preparedPart {
 	return nil
 }
 
-// endTurn moves a user's parts that are to commit behind those of all other users.
+// endTurn moves a user's parts to the back of t.committing, behind the parts of all other users.
 func (t *Transactions) endTurn(user string) {
 	var own []*preparedPart
 	for range t.committing.Len() {
@@ -274,7 +283,8 @@ func (t *Transactions) end(action pb.ShardEndTransaction_Action, id *pb.Transact
 	t.ends = append(t.ends, transactionEnd{&shard.EndTransaction{Action: action, Id: id}, reply})
 }
 
-// CollectEnds adds the aborts, fences and forgotten decisions to the batch. They take effect after its publishes.
+// CollectEnds adds the aborts, fences and forgotten decisions to the batch. These operations take effect after the batch's
+// publishes.
 func (t *Transactions) CollectEnds(b *batch.Batch) {
 	for _, e := range t.ends {
 		b.Cmd.EndTransaction = append(b.Cmd.EndTransaction, e.op)
@@ -303,8 +313,8 @@ func (t *Transactions) Applied() {
 	t.proposedCharges = queue.Emptied(t.proposedCharges)
 }
 
-// Tick drives the new decisions and asks about the overdue parts. Neither is urgent, because a router that survives
-// finishes its transaction by itself.
+// Tick starts to finish the new decisions at the participants, and asks the deciders about overdue parts. Neither is urgent,
+// because a router that survives finishes its own transactions.
 func (t *Transactions) Tick() {
 	if t.cfg.Shards == nil {
 		return
@@ -334,7 +344,8 @@ func (t *Transactions) routerIsConnected(p *preparedPart) bool {
 	return s != nil && s.Incarnation == p.Incarnation
 }
 
-// finishDecision makes the participants of a decision commit, and then has the decision forgotten. It runs off the loop.
+// finishDecision makes the participants of a decision commit, and then schedules the deletion of the decision. It runs off the
+// loop.
 func (t *Transactions) finishDecision(d *pb.ShardDecisionRecord) {
 	err := rpc.FinishTransaction(t.cfg.Epoch.Context(), t.cfg.Shards, d.Id, d.Participants, true)
 	t.cfg.Epoch.Post(func() {
@@ -343,13 +354,13 @@ func (t *Transactions) finishDecision(d *pb.ShardDecisionRecord) {
 			t.unfinishedDecisions = append(t.unfinishedDecisions, d) // the next tick tries again
 			return
 		}
-		// Every participant has confirmed its commit, so none needs the decision any more.
+		// Every participant has confirmed the commit, so the decision is no longer needed.
 		t.Decisions.Add(d.User, -1)
 		t.end(pb.ShardEndTransaction_FORGET, d.Id, func(proto.Message, error) {})
 	})
 }
 
-// ask finishes a part according to its decider. It runs off the loop.
+// ask requests the decision from a part's decider, and then commits or aborts the part. It runs off the loop.
 func (t *Transactions) ask(p *preparedPart) {
 	req := &pb.ResolveTransactionRequest{Id: p.Transaction.Id}
 	resp, err := rpc.Call[*pb.ResolveTransactionResponse](t.cfg.Epoch.Context(), t.cfg.Shards, p.id.Decider, req)
@@ -364,7 +375,7 @@ func (t *Transactions) ask(p *preparedPart) {
 	})
 }
 
-// FailAll fails all requests at the end of the epoch. They are idempotent, so their senders retry.
+// FailAll fails all requests at the end of the epoch. The requests are idempotent, so the senders retry.
 func (t *Transactions) FailAll(unknown error) {
 	for _, e := range append(t.proposedEnds, t.ends...) {
 		e.reply(nil, unknown)
@@ -397,7 +408,8 @@ func (t *Transactions) Stall(sub uint64) (*pb.Stall, bool) {
 	return s, s.Count > 0
 }
 
-// isWide reports whether committing a prepared part is work.LongCommand, judging by the views at the time of its prepare.
+// isWide reports whether the work of committing a prepared part reaches work.LongCommand, judging by the views at the time of the
+// prepare.
 func (p *preparedPart) isWide() bool {
 	records := len(p.Transaction.Settlements)
 	for _, r := range p.Transaction.Reservations {

@@ -12,20 +12,21 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// A large message consists of a head, its first bytes, and a tail, the streamed remainder. The router uploads the tail
-// in parts, and then publishes the head with the upload's number. The state machine records how much of each upload is
-// stored, so a new leader can continue it.
+// A large message consists of a head (the first bytes) and a tail (the streamed remainder). The router uploads the tail in parts,
+// and then publishes the head with the upload's number. The state machine records how much of each upload is stored, so that a
+// new leader can continue the upload.
 //
-// The leader checks limits at the first part, except for subscriptions with selectors, which it checks at the publish.
-// Only the publish has the final size, so the leader also checks there that the message alone does not exceed a max-bytes.
-// An upload ends when it is published or refused, when its router stops listing it, or when its stream is deleted.
+// The leader checks limits at the first part, except for subscriptions with selectors, which are checked at the publish. Only the
+// publish has the final size, so the leader also checks at the publish that the message alone does not exceed a max-bytes. An
+// upload ends when the message is published or refused, when the router stops listing the upload, or when the publish stream is
+// deleted.
 
 // upload holds the queued parts of one large message.
 type upload struct {
 	stream      *Stream
 	number      uint64
 	parts       []*rpc.UploadPart
-	proposedEnd uint64 // the offset after its last part in the batch; 0 if the batch has none
+	proposedEnd uint64 // the offset after the upload's last part in the batch; 0 if the batch has none
 }
 
 // liveUploads lists the uploads that a session's router still wants.
@@ -64,8 +65,9 @@ func (in *Ingest) QueuePart(s *Stream, part *rpc.UploadPart) {
 	u.parts = append(u.parts, part)
 }
 
-// RetainUploads ends the session's uploads that are not in numbers. It discards queued parts now. The next batch deletes
-// the stored parts, because a command in flight may still add to them. A command applies its aborts before its parts.
+// RetainUploads ends the session's uploads that are not in numbers, which must be sorted. Queued parts are discarded immediately.
+// Stored parts are deleted by the next batch, because a command in flight may still store more parts. A command applies aborts
+// before parts.
 func (in *Ingest) RetainUploads(s *Stream, numbers []uint64) {
 	if !slices.IsSorted(numbers) {
 		s.Reset("the list of uploads is not sorted")
@@ -116,8 +118,8 @@ func (in *Ingest) completeUpload(s *Stream, item *rpc.PublishItem) bool {
 	return stored == item.TailSize && stored > 0
 }
 
-// CollectParts adds parts to the batch, round-robin over the uploads. It adds at least one if any is ready, so that
-// publishes cannot starve uploads. It stops when the parts fill a quarter of a command, or the command is full.
+// CollectParts adds parts to the batch, round-robin over the uploads. At least one part is added if any is ready, so that
+// publishes cannot starve uploads. CollectParts stops when the parts fill a quarter of a command, or the command is full.
 func (in *Ingest) CollectParts(b *batch.Batch) {
 	if in.uploads.Len() == 0 {
 		return
@@ -129,7 +131,7 @@ func (in *Ingest) CollectParts(b *batch.Batch) {
 	for in.uploads.Len() > 0 && (added == 0 || (added < limit/4 && b.Size < limit)) {
 		u := in.uploads.Pop()
 		if len(u.parts) == 0 {
-			continue // discarded
+			continue // the upload was discarded
 		}
 		part := u.parts[0]
 		stream := u.stream
@@ -148,7 +150,7 @@ func (in *Ingest) CollectParts(b *batch.Batch) {
 	}
 }
 
-// collectPart adds an upload's next part to the batch, and reports whether it did. It skips a repeated part, ends the
+// collectPart adds an upload's next part to the batch, and reports whether the part was added. It skips a repeated part, ends the
 // upload on a refusal, and resets the session on a gap.
 func (in *Ingest) collectPart(b *batch.Batch, u *upload, part *rpc.UploadPart) bool {
 	s := u.stream
@@ -163,7 +165,7 @@ func (in *Ingest) collectPart(b *batch.Batch, u *upload, part *rpc.UploadPart) b
 		return false
 	}
 	if _, ended := in.endedUploads[u.key()]; ended {
-		// The part was on its way when an earlier one was refused. It leaves a gap, but that is no fault of the router.
+		// The part was in flight when an earlier part was refused. The resulting gap is not the router's fault.
 		s.Send(&pb.UploadAck{Upload: u.number, Refusal: &pb.Refusal{Condition: rpc.OverLimit, Reason: uint32(model.ReasonCanceled)}})
 		u.discard()
 		return false
@@ -174,14 +176,14 @@ func (in *Ingest) collectPart(b *batch.Batch, u *upload, part *rpc.UploadPart) b
 	}
 	if refusal != nil {
 		if next > 0 {
-			// Earlier parts are stored or in this batch. The next batch frees their space.
+			// Earlier parts are stored or in this batch. The next batch frees the space.
 			in.aborts = append(in.aborts, u.key())
 		}
 		s.Send(&pb.UploadAck{Upload: u.number, Refusal: refusal})
 		u.discard()
 		return false
 	}
-	// This check follows admission, because a part that comes after a refused one also leaves a gap.
+	// This check follows admission, because a part that comes after a refused part also leaves a gap.
 	if part.Offset > next {
 		s.Reset("gap in an upload")
 		return false
@@ -206,7 +208,7 @@ func (in *Ingest) admitPart(b *batch.Batch, s *Stream, part *rpc.UploadPart, fir
 	case !s.MayPublish(part.Address, nil):
 		return unauthorizedRefusal()
 	}
-	// The final size is unknown, so only this part has to fit. The other topics are checked with the head, which comes last.
+	// The final size is unknown, so only this part has to fit. The filtered feeds are checked with the head, which comes last.
 	stored, _ := in.cfg.Machine.FindFeed(shard.Unfiltered(part.Address))
 	p := &publish{item: rpc.PublishItem{Address: part.Address, Payload: part.Payload}}
 	t := &batchFeed{FeedAppend: limiter.FeedAppend{ID: stored.ID, Head: stored.Head}, view: shard.Unfiltered(part.Address)}
@@ -223,7 +225,7 @@ func (in *Ingest) admitPart(b *batch.Batch, s *Stream, part *rpc.UploadPart, fir
 // partsApplied reports the progress of the batch's uploads.
 func (in *Ingest) partsApplied() {
 	for _, u := range in.proposedUploads {
-		// An upload is listed once for each of its parts, but needs only one acknowledgement.
+		// An upload is listed once per part, but needs only one acknowledgment.
 		if u.proposedEnd != 0 {
 			u.proposedEnd = 0
 			u.stream.Send(&pb.UploadAck{Upload: u.number, Through: in.cfg.Machine.UploadedBytes(u.stream.id, u.number)})

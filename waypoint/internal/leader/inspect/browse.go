@@ -9,13 +9,14 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// A queue browser is not a link of the cursor. Its router reads the backlog page by page, so the leader keeps no state
-// for it, and any later leader can serve the next page.
+// A queue browser is not a link of the cursor. The browser's router reads the backlog page by page, so the leader keeps no state
+// for the browser, and any later leader can serve the next page.
 
-// maxBrowseScan bounds the messages that one page examines, including those that it omits.
+// maxBrowseScan bounds the messages that one page examines, including the omitted messages.
 const maxBrowseScan = 4096
 
-// BrowsePage reads the messages that a consumer could get or has, so none that is expired, delayed or a dead letter.
+// BrowsePage reads a page of the messages that are available to consumers or in flight. Expired messages, delayed messages and
+// dead letters are omitted.
 func (r *Reader) BrowsePage(cur *shard.Cursor, req *pb.BrowseRequest) (*pb.BrowseResponse, error) {
 	response := &pb.BrowseResponse{Next: req.From}
 	now := r.clock.Now()

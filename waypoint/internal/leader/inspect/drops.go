@@ -12,7 +12,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// groupPeriod is the time whose drops of one cause are listed together. Single runs would be too many to read.
+// groupPeriod is the period within which drops with the same cause are listed as one group. Single drop extents would be too many
+// to read.
 const groupPeriod = 10 * time.Minute
 
 // ListDrops summarizes the drop log of a subscription.
@@ -40,7 +41,7 @@ func (r *Reader) ListDrops(cur *shard.Cursor, filter *pb.DropFilter) *pb.ListDro
 	return &pb.ListDropsResponse{Groups: groups[omitted:], Omitted: uint64(omitted), Total: total}
 }
 
-// groupExtents sums up the selected runs by cause and period. The times of the result are elapsed times.
+// groupExtents sums up the selected extents by cause and period. The result has elapsed times, not wall-clock times.
 func groupExtents(drops *message.Drops) (groups []*pb.DropGroup) {
 	type key struct {
 		cause  model.Cause

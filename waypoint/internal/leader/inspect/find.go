@@ -15,8 +15,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Find searches a page of an address's stored messages, and looks the first match up in each subscription. It runs off the
-// loop, so like Peek it leaves the state of a message in a backlog empty.
+// Find searches a page of an address's stored messages, and looks up the first match in each subscription. Find runs off the
+// loop, so like Peek it leaves the state empty for a message that is in a backlog.
 func (r *Reader) Find(req *pb.FindRequest) (*pb.FindResponse, error) {
 	feeds, _ := r.machine.FilteredFeeds(req.Address)
 	if t, ok := r.machine.FindFeed(shard.Unfiltered(req.Address)); ok {
@@ -68,7 +68,8 @@ func (r *Reader) visibleSubs(feeds []shard.Feed, req *pb.FindRequest) (subs []ui
 	return subs
 }
 
-// findMessage returns the requested message, or nil, and notes the progress in page. A deleted message has only its Seq.
+// findMessage returns the requested message, or nil, and records the search's progress in page. For a deleted message, only Seq
+// is set.
 func (r *Reader) findMessage(feeds []shard.Feed, req *pb.FindRequest, page *pb.FindResponse) (found *shard.Message, err error) {
 	search, err := message.NewSearch(r.machine, req.Selector)
 	if err != nil {
@@ -84,7 +85,7 @@ func (r *Reader) findMessage(feeds []shard.Feed, req *pb.FindRequest, page *pb.F
 			page.Next = last + 1
 			return false
 		case m.Seq == last, m.Address != req.Address:
-			// Another topic had the same message, or this topic's pattern has matched another address.
+			// Another feed had the same message, or this feed's pattern has matched another address.
 			search.Skip()
 		case search.Read(&m):
 			found = &m
@@ -99,25 +100,24 @@ func (r *Reader) findMessage(feeds []shard.Feed, req *pb.FindRequest, page *pb.F
 	return found, errors.Join(err, search.Err)
 }
 
-// An address may have thousands of topics, one for each selector. An iterator pins blocks of the database, so a scan has
-// only one open at a time, and reads the records of each topic in batches.
+// An address may have thousands of feeds, one for each selector. An iterator pins blocks of the database, so a scan keeps only
+// one iterator open at a time, and reads the records of each feed in batches.
 const (
 	maxBatchRecords = 64
-	maxScanRecords  = 4096 // in the batches of all topics together, but each has at least one
+	maxScanRecords  = 4096 // in the batches of all feeds together, but at least one per feed
 )
 
-// feedBatch holds the next records of a topic.
+// feedBatch holds the next records of a feed.
 type feedBatch struct {
 	feed    *shard.Feed
 	records []shard.Message
 }
 
-// scanFeeds calls fn for the records of several topics in the order of their seqs, until fn returns false. Each has its
-// address.
+// scanFeeds calls fn for the records of several feeds in seq order, until fn returns false. Each record has Address set.
 func (r *Reader) scanFeeds(feeds []shard.Feed, from uint64, fn func(shard.Message) bool) error {
 	batchSize := min(max(maxScanRecords/len(feeds), 1), maxBatchRecords)
-	var queue []*feedBatch // sorted by the seq of their first records
-	// enqueue puts a topic into its place, unless it has no record from a seq on.
+	var queue []*feedBatch // sorted by the seq of each batch's first record
+	// enqueue inserts a feed's batch into queue, unless the feed has no record at or after the seq from.
 	enqueue := func(b *feedBatch, from uint64) (err error) {
 		if len(b.records) == 0 {
 			b.records, err = r.readRecords(b.feed, from, batchSize)
@@ -148,7 +148,7 @@ func (r *Reader) scanFeeds(feeds []shard.Feed, from uint64, fn func(shard.Messag
 	return nil
 }
 
-// readRecords reads up to n records of a topic from a seq on, with their addresses.
+// readRecords reads up to n records of a feed, starting at the seq from. Each record has Address set.
 func (r *Reader) readRecords(t *shard.Feed, from uint64, n int) ([]shard.Message, error) {
 	it, err := r.machine.Messages(t.ID, from)
 	if err != nil {
@@ -165,10 +165,12 @@ func (r *Reader) readRecords(t *shard.Feed, from uint64, n int) ([]shard.Message
 
 // findInSubscription returns the state of a message in a subscription.
 //
-// Nothing records an acknowledgement: it is inferred from a settled seq that is not in the drop log. But seqs belong to the
-// shard, so settled ranges and runs of drops also span messages that were never in the subscription's topic.
+// Acknowledgments are not recorded, so a message counts as acknowledged if its seq is settled and is not in the drop log.
+// However, seqs are assigned per shard, so settled ranges and drop extents also span messages that were never in the
+// subscription's feed.
 func (r *Reader) findInSubscription(cur *shard.Cursor, m *shard.Message) (*pb.Finding, error) {
-	// A message is settled and logged in one step, and deleted later. The order of these reads allows for either happening now.
+	// A message is settled and logged in one step, and deleted later. The order of these reads allows either step to happen
+	// concurrently.
 	_, err := r.machine.Message(cur.Feed, m.Seq)
 	if err != nil && !errors.Is(err, storage.ErrNotFound) {
 		return nil, err
@@ -188,7 +190,7 @@ func (r *Reader) findInSubscription(cur *shard.Cursor, m *shard.Message) (*pb.Fi
 	case m.Seq <= cur.Start.Seq:
 		f.Message.State = rpc.MessageNotForIt
 	case m.Payload == nil && m.Seq <= r.machine.Recovery():
-		// The seq may belong to the history that the recovery has lost.
+		// The seq may belong to a message that was lost in the cluster's recovery.
 		f.Message.State = rpc.MessageUnknown
 	case !inFeed && (isKnownUntrimmed || isUnselected(cur, m)):
 		f.Message.State = rpc.MessageNotForIt
@@ -210,7 +212,7 @@ func (r *Reader) findInSubscription(cur *shard.Cursor, m *shard.Message) (*pb.Fi
 	return f, nil
 }
 
-// isUnselected reports whether the content of a message is known, and a subscription's selector rejects it.
+// isUnselected reports whether the content of a message is known, and the subscription's selector rejects that content.
 func isUnselected(cur *shard.Cursor, m *shard.Message) bool {
 	var head amqp.Sections
 	if _, err := head.ScanHead(m.Payload); err != nil || m.Payload == nil || cur.Selector == "" {
@@ -220,7 +222,7 @@ func isUnselected(cur *shard.Cursor, m *shard.Message) bool {
 	return err == nil && !parsed.Match(&head)
 }
 
-// dropState returns the value of admin.Finding.DropState for a message of a run.
+// dropState returns the value of admin.Finding.DropState for a message in a drop extent.
 func dropState(drops *message.Drops, extent *shard.DropExtent, m *shard.Message) string {
 	switch {
 	case extent.Cause == model.CauseRequeued:

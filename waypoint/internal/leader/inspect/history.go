@@ -14,17 +14,17 @@ import (
 const (
 	HistoryInterval = 10 * time.Second
 	historyLength   = time.Hour
-	// maxHistories bounds the subscriptions of a shard that have a history, and with it the memory, to about 3 MiB.
+	// maxHistories bounds how many subscriptions of a shard are sampled, which limits the memory to about 3 MiB.
 	maxHistories = 200
 )
 
-// History records the sizes of backlogs during one epoch, for charts. If the shard has more than maxHistories
-// subscriptions, it prefers those that were read most recently, and then the largest backlogs. It is safe for concurrent
-// use.
+// History records the sizes of backlogs during one epoch, for charts. If the shard has more than maxHistories subscriptions,
+// History prefers the subscriptions whose samples were read most recently, and then the largest backlogs. It is safe for
+// concurrent use.
 type History struct {
 	mu      sync.Mutex
 	samples map[uint64][]backlogSample // by subscription, oldest first
-	readAt  map[uint64]time.Time       // the latest read of at most maxHistories/2 subscriptions
+	readAt  map[uint64]time.Time       // the time of the last Read, for at most maxHistories/2 subscriptions
 }
 
 type backlogSample struct {
@@ -32,8 +32,8 @@ type backlogSample struct {
 	shard.Totals
 }
 
-// Candidates returns the sorted subscriptions that Sample must visit: those that have changed, have a history, or were read.
-// It takes ownership of changed.
+// Candidates returns the sorted subscriptions that Sample must visit, because they have changed, have samples, or were read. It
+// takes ownership of changed.
 func (h *History) Candidates(changed []uint64) []uint64 {
 	h.mu.Lock()
 	subs := slices.AppendSeq(changed, maps.Keys(h.samples))
@@ -43,7 +43,7 @@ func (h *History) Candidates(changed []uint64) []uint64 {
 	return slices.Compact(subs)
 }
 
-// Sample adds a sample of the backlogs that each visits, and discards the histories that no longer fit.
+// Sample adds a sample for every backlog that the function each yields, and discards the histories that no longer fit.
 func (h *History) Sample(each func(func(sub uint64, backlog shard.Totals)), now time.Time) {
 	h.mu.Lock()
 	maps.DeleteFunc(h.readAt, func(_ uint64, at time.Time) bool { return now.Sub(at) > historyLength })
@@ -54,8 +54,7 @@ func (h *History) Sample(each func(func(sub uint64, backlog shard.Totals)), now 
 		sub, rank uint64
 		backlog   shard.Totals
 	}
-	// best is sorted and cut back whenever it has grown by maxHistories, so its last kept rank is a bar for new
-	// candidates.
+	// best is sorted and truncated whenever it has grown by maxHistories, so a new candidate must outrank best[maxHistories-1].
 	var best []candidate
 	trim := func() {
 		slices.SortFunc(best, func(a, b candidate) int { return cmp.Or(cmp.Compare(b.rank, a.rank), cmp.Compare(a.sub, b.sub)) })
@@ -86,7 +85,7 @@ func (h *History) Sample(each func(func(sub uint64, backlog shard.Totals)), now 
 	h.samples = samples
 }
 
-// Read returns the history of a subscription, and makes sure that it has one from now on.
+// Read returns the samples of a subscription, and makes later calls to Sample prefer that subscription.
 func (h *History) Read(sub uint64, now time.Time) (out []*pb.BacklogSample) {
 	h.mu.Lock()
 	defer h.mu.Unlock()

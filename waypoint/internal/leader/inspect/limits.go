@@ -11,18 +11,19 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// DropPeriod is how long after its last drop at a limit a subscription is reported as dropping.
+// DropPeriod is how long a subscription is still reported as dropping after the last limit drop.
 const DropPeriod = time.Minute
 
 // Admission says whether a subscription is rejecting publishes, according to pressure.Backpressure.
 type Admission struct {
-	IsRefusing bool         // it makes its topic refuse, or has rejected a publish that would still not fit
-	RoomNeeded shard.Totals // the size of that publish, or zero
+	// IsRefusing means that the subscription makes its feed refuse publishes, or has rejected a publish that would still not fit.
+	IsRefusing bool
+	RoomNeeded shard.Totals // the size of the rejected publish, or zero
 }
 
-// LimitStalls returns the one stall that says what a subscription's limits are doing to it: the subscription is
-// suspended, rejecting, dropping or full. It returns nil if the backlog is within its limits. Every view of a
-// subscription takes that state from here, and shows it before any other stall.
+// LimitStalls returns the single stall that describes the effect of a subscription's limits: the subscription is suspended,
+// rejecting, dropping or full. The result is nil if the backlog is within the limits. Every view of a subscription takes that
+// state from LimitStalls, and shows it before any other stall.
 //
 // counted is the part of the backlog that counts toward the limits (see limiter.Limiter.Counted).
 func LimitStalls(m *shard.Machine, cur *shard.Cursor, clock clustertime.Clock, counted shard.Totals, admission Admission) []*pb.Stall {
@@ -30,7 +31,7 @@ func LimitStalls(m *shard.Machine, cur *shard.Cursor, clock clustertime.Clock, c
 	dropCause, droppedAt := m.LastLimitDrop(cur.Sub)
 	droppedRecently := dropCause != 0 && clustertime.Age(clock, droppedAt) < DropPeriod.Milliseconds()
 	if dropCause == model.CauseInFlight && cur.Limits.MaxAge() > 0 && used <= bound/2 {
-		// This cause does not say which limit has applied, but the backlog is far from its size limits.
+		// CauseInFlight does not say which limit applied. The backlog is far from the size limits, so assume max-age.
 		dropCause = model.CauseMaxAge
 	}
 	switch {
@@ -54,7 +55,8 @@ func LimitStalls(m *shard.Machine, cur *shard.Cursor, clock clustertime.Clock, c
 	return nil
 }
 
-// rejectingStall names the limit that the rejected publish would have exceeded. The backlog alone may be nearer to another.
+// rejectingStall names the limit that the rejected publish would have exceeded. Without that publish, the backlog may be nearer
+// to another limit.
 func rejectingStall(cur *shard.Cursor, counted, needed shard.Totals) *pb.Stall {
 	limit, _, bound := cur.NearestSizeLimit(counted.Add(needed))
 	used := counted.Bytes

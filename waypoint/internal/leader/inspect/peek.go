@@ -13,7 +13,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Peek reads a page of a backlog, or of its kept messages. It runs off the loop.
+// Peek reads a page of a subscription's backlog, or of the recoverable messages if req.Dropped is set. It runs off the loop.
 func (r *Reader) Peek(cur *shard.Cursor, req *pb.PeekRequest) (*pb.PeekResponse, error) {
 	search, err := message.NewSearch(r.machine, req.Selector)
 	if err != nil {
@@ -43,11 +43,11 @@ type peekPage struct {
 	search *message.Search
 
 	messages []*pb.PeekedMessage
-	room     uint64 // for whole messages, in bytes
+	room     uint64 // the bytes left in the response, if whole messages are requested
 	err      error
 }
 
-// add adds a message if it matches, and returns false if the page ends before it. run is nil unless the message is dropped.
+// add adds m to the page if m matches, and returns false if the page ends before m. extent is nil unless m is a dropped message.
 func (p *peekPage) add(m *shard.Message, extent *shard.DropExtent) bool {
 	if len(p.messages) == pageSize(p.req) || p.room == 0 || p.search.Exhausted() {
 		return false
@@ -90,14 +90,14 @@ func annotationsOf(payload []byte) []byte {
 	return slices.Clone(annotations)
 }
 
-// shownPart returns the bytes of a message that belong into the response.
+// shownPart returns the bytes of a message that belong in the response.
 func (p *peekPage) shownPart(m *shard.Message) ([]byte, error) {
 	if !p.req.Whole {
 		return m.Payload[:min(len(m.Payload), rpc.MaxPeekBytes)], nil
 	}
 	var offset uint64
 	if m.Seq == p.req.From {
-		// The request may continue within its first message, where the previous response ran out of room.
+		// The request may resume within the first message, where the previous response ran out of room.
 		offset = p.req.Offset
 	}
 	part, err := readRange(p.reader.machine, p.cur.Feed, m, offset, p.room)
@@ -125,7 +125,7 @@ func (r *Reader) peeked(cur *shard.Cursor, m *shard.Message, shown []byte) *pb.P
 	return peeked
 }
 
-// readRange reads up to limit bytes of a message from an offset on, across its payload and its tail.
+// readRange reads up to limit bytes of a message, starting at offset. The range may span the payload and the tail.
 func readRange(machine *shard.Machine, feed uint64, m *shard.Message, offset, limit uint64) ([]byte, error) {
 	head := uint64(len(m.Payload))
 	size := head + m.TailSize

@@ -9,13 +9,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Rates estimates how fast each backlog grows, from samples of its running totals that are 30 to 60 seconds old. It
-// costs nothing per message, and nothing for an idle subscription.
-// It is safe for concurrent use.
+// Rates estimates how fast each backlog grows, by comparing the backlog's running totals with a sample that is 30 to 60 seconds
+// old. There is no cost per message, and no cost for an idle subscription. Rates is safe for concurrent use.
 type Rates struct {
 	mu      sync.Mutex
 	samples map[uint64]*[2]sample // by subscription, the older sample first
-	rounds  [2]time.Time          // of the last two calls of Sample, the older first
+	rounds  [2]time.Time          // the times of the last two calls of Sample, the older first
 }
 
 type sample struct {
@@ -76,8 +75,8 @@ func (x *Rates) Sample(m *shard.Machine, changed []uint64, now time.Time) {
 	x.rounds = [2]time.Time{x.rounds[1], now}
 }
 
-// samplesLocked returns the samples of a subscription, or nil. It fills in the rounds that have left the subscription
-// out, at which its totals were unchanged.
+// samplesLocked returns the samples of a subscription, or nil. It fills in the rounds that skipped the subscription because the
+// totals were unchanged.
 func (x *Rates) samplesLocked(sub uint64) *[2]sample {
 	s := x.samples[sub]
 	for _, at := range x.rounds {
@@ -88,12 +87,12 @@ func (x *Rates) samplesLocked(sub uint64) *[2]sample {
 	return s
 }
 
-// Forecast returns a subscription's recent rates and the time until it reaches a limit at those rates, or nil if there
-// is no usable sample yet. oldest is the age of the oldest message in the backlog, or 0 if it is unknown.
+// Forecast returns a subscription's recent rates, and the time until the backlog reaches a limit at these rates. The result is
+// nil if there is no usable sample yet. oldest is the age of the oldest message in the backlog, or 0 if unknown.
 func (x *Rates) Forecast(cur *shard.Cursor, now time.Time, oldest time.Duration) *pb.Forecast {
 	x.mu.Lock()
 	s := x.samplesLocked(cur.Sub)
-	// A seek restarts the counters, so they may be below the sample.
+	// A seek restarts the counters, so the counters may be below the sample.
 	if s == nil || now.Sub(s[0].at) < minRateWindow || !cur.Throughput.In.Covers(s[0].In) || !cur.Throughput.Out.Covers(s[0].Out) {
 		x.mu.Unlock()
 		return nil
@@ -114,8 +113,8 @@ func (x *Rates) Forecast(cur *shard.Cursor, now time.Time, oldest time.Duration)
 	return f
 }
 
-// nextLimit returns the limit that a backlog reaches first and the time until then, or 0 if it is not approaching any.
-// stuck means that the oldest message has stayed for the whole rate window, even if others were acknowledged.
+// nextLimit returns the limit that a backlog reaches first and the time until then, or 0 if the backlog is not approaching a
+// limit. stuck means that the oldest message has stayed for the whole rate window, even if other messages were acknowledged.
 func nextLimit(cur *shard.Cursor, f *pb.Forecast, oldest time.Duration, stuck bool) (limit model.Cause, remaining time.Duration) {
 	fallsBehind := oldest >= minLag && f.Out.Messages < .9*f.In.Messages
 	if l := cur.Limits.MaxAge(); f.Out.Messages > 0 && cur.Backlog.Messages <= cur.Limits.MaxInFlight && !fallsBehind {
@@ -139,7 +138,8 @@ func nextLimit(cur *shard.Cursor, f *pb.Forecast, oldest time.Duration, stuck bo
 		considerLimit(cur.BytesCause(), float64(l)-float64(cur.Backlog.Bytes), f.In.Bytes-f.Out.Bytes)
 	}
 	if l := cur.Limits.MaxAge(); l > 0 && oldest > 0 && cur.Backlog.Messages > 0 {
-		// The age of the oldest message grows by one second per second, minus what consuming the backlog takes off.
+		// The age of the oldest message grows by one second per second, minus the age that consuming removes. For example, 1,000
+		// messages that span 100 s are 0.1 s apart, so at 4 messages per second the speed is 1 - 0.4 = 0.6.
 		speed := 1 - f.Out.Messages*oldest.Seconds()/float64(cur.Backlog.Messages)
 		if stuck {
 			speed = 1
@@ -152,7 +152,7 @@ func nextLimit(cur *shard.Cursor, f *pb.Forecast, oldest time.Duration, stuck bo
 	return limit, time.Duration(best * float64(time.Second))
 }
 
-// minLag is the age that the oldest message of a small backlog must have before its growth counts as a trend.
+// minLag is the age that the oldest message of a small backlog must reach before the backlog's growth counts as a trend.
 const minLag = 10 * time.Second
 
 // forecastHorizon is the longest time to a limit that is reported.

@@ -16,7 +16,7 @@ func DetachedStalls(m *shard.Machine, cur *shard.Cursor, clock clustertime.Clock
 	return append(append(stalls, poisonStalls(m, cur)...), &pb.Stall{Reason: rpc.StallNoConsumer})
 }
 
-// AttachedStalls returns those stalls of a subscription with a link that follow from the state machine, apart from
+// AttachedStalls returns the stalls of a subscription with a link, as far as the state machine shows them, apart from
 // LimitStalls.
 func AttachedStalls(m *shard.Machine, cur *shard.Cursor, clock clustertime.Clock, unmatched uint64) []*pb.Stall {
 	stalls := append(pauseStalls(cur, clock), poisonStalls(m, cur)...)
@@ -45,8 +45,8 @@ func poisonStalls(m *shard.Machine, cur *shard.Cursor) []*pb.Stall {
 	return nil
 }
 
-// emptyStall distinguishes a subscription that has consumed everything from one that has never had a message, whose
-// address or selector may be wrong. unmatched is how many messages its selector has rejected lately.
+// emptyStall distinguishes a subscription that has consumed everything from a subscription that has never had a message, whose
+// address or selector may be wrong. unmatched is how many messages the selector has rejected recently.
 func emptyStall(cur *shard.Cursor, unmatched uint64) *pb.Stall {
 	if cur.Acknowledged.Messages == 0 && cur.Dropped.Messages == 0 {
 		return &pb.Stall{Reason: rpc.StallNoMessagesYet, Count: unmatched}
@@ -54,7 +54,8 @@ func emptyStall(cur *shard.Cursor, unmatched uint64) *pb.Stall {
 	return &pb.Stall{Reason: rpc.StallEmpty}
 }
 
-// PauseEnd returns the end of a subscription's pause in Unix milliseconds, rpc.UntilResumed, or 0 if it is not paused.
+// PauseEnd returns the end of a subscription's pause in Unix milliseconds, rpc.UntilResumed for an indefinite pause, or 0 if the
+// subscription is not paused.
 func PauseEnd(clock clustertime.Clock, s shard.SubscriptionStatus) int64 {
 	switch {
 	case s.Paused == 0 || s.Paused == rpc.UntilResumed:

@@ -1,7 +1,8 @@
-// Package inspect describes subscriptions for operators and queue browsers, as far as that follows from the state machine:
-// statistics, messages, stalls, rates and the history of a backlog.
+// Package inspect describes subscriptions for operators and queue browsers, using only the state machine: statistics, messages,
+// stalls, rates and the history of a backlog.
 //
-// It changes nothing and knows nothing of links, so all of it is safe to call off the loop. The caller confirms its leadership.
+// The package changes no state and knows nothing of links, so all functions are safe to call off the loop. The caller is
+// responsible for confirming that the replica is still the leader.
 package inspect
 
 import (
@@ -37,7 +38,7 @@ func (r *Reader) AddStats(s *pb.CursorStats, cur *shard.Cursor) error {
 	s.Dropped = cur.Dropped.Messages
 	s.Superseded = cur.Superseded
 	s.Enqueued = s.Acknowledged + s.Dropped + s.Superseded + s.Messages
-	// Missed counts the messages that were skipped during a suspension, which are not in Gap yet.
+	// Messages that were dropped during the current suspension are not in Gap yet.
 	s.Unreported = cur.Gap.Messages + cur.DroppedWhileSuspended.Messages
 	if cause := cur.Gap.UnknownCause; cause != 0 {
 		s.UnknownGap = cause.String()
@@ -96,7 +97,8 @@ func LimitDrops(cur *shard.Cursor) (t shard.Totals) {
 	return t
 }
 
-// PinnedBytes returns how many of the topic's stored bytes lie above the cursor's floor, or are kept after it has dropped them.
+// PinnedBytes returns how many of the feed's stored bytes lie above the cursor's floor, or belong to the cursor's recoverable
+// messages.
 func PinnedBytes(t shard.Feed, cur shard.Cursor) uint64 {
 	if !t.Head.Totals.Covers(cur.Floor.Totals) {
 		return 0

@@ -6,8 +6,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Forecast predicts what Table.Append will drop from one backlog, for the limits that decide before it whether a message
-// fits. It changes no index. A nil Forecast predicts no drops.
+// Forecast predicts which messages Table.Append will drop from one backlog. Limits need the prediction, because they decide
+// whether a message fits before Append runs. A Forecast changes no index. A nil Forecast predicts no drops.
 type Forecast struct {
 	table *Table
 	index *index
@@ -29,7 +29,7 @@ func (f *Forecast) appliesTo(key model.Digest) bool {
 	return f != nil && key != model.Digest{} && f.index.hasMemoryFor(key)
 }
 
-// Frees returns the size of the message that the next one with a key would drop, or zero.
+// Frees returns the size of the message that a new message with key would drop, or zero.
 func (f *Forecast) Frees(key model.Digest) shard.Totals {
 	if !f.appliesTo(key) {
 		return shard.Totals{}
@@ -47,7 +47,7 @@ func (f *Forecast) Frees(key model.Digest) shard.Totals {
 	return m.Totals()
 }
 
-// Add records that the backlog gets a message, and returns the size of the message that this drops, or zero.
+// Add records that the backlog gets a new message, and returns the size of the message that is dropped as a result, or zero.
 func (f *Forecast) Add(key model.Digest, size shard.Totals) (freed shard.Totals) {
 	if f.appliesTo(key) {
 		freed = f.Frees(key)

@@ -14,27 +14,27 @@ type entry struct {
 	shard.Range
 	priority   shard.Priority
 	isSpared   bool   // see spare.go
-	waitsSince uint32 // the index's turn when the key began to wait
+	waitsSince uint32 // index.turn when the key began to wait for delivery
 }
 
-// index has the keys of one backlog.
+// index maps each key of one backlog to the key's newest message.
 type index struct {
 	sub, feed, seeks uint64
 	payer            string
 	isLoading        bool
 
-	// Both may have messages that were settled since.
+	// Both maps may contain messages that have since been settled.
 	newest  map[model.Digest]entry
 	flagged map[uint64]entry // by seq
 
-	highestSent uint64 // a seq
+	highestSent uint64 // the highest seq that the subscription has sent
 	turn        uint32 // counts the increases of highestSent, and may wrap around
 
-	// These do not change while a batch admits publishes, so that a Forecast agrees with put.
+	// charge and mayUpdate do not change while a batch admits publishes, so that a Forecast agrees with put.
 	charge    budget.Charge
-	mayUpdate bool // the known keys may supersede messages
+	mayUpdate bool // a message with a known key may supersede the older message
 
-	unindexed int // messages that it has had no memory for, and that are not reported yet
+	unindexed int // messages not indexed for lack of memory, and not yet reported
 	hasWarned bool
 }
 
@@ -50,9 +50,10 @@ func (x *index) isFlagged(seq uint64) bool {
 	return ok
 }
 
-// hasMemoryFor reports whether the index takes a message with a key.
+// hasMemoryFor reports whether the budget allows the index to record a message with key.
 func (x *index) hasMemoryFor(key model.Digest) bool {
-	// An index cannot shed keys, and only deliveries free them. So like overtaking, it stops well before the scans do.
+	// An index cannot shed keys, and only deliveries free its memory. So new keys are indexed only while the budget allows
+	// overtaking (budget.Charge.MayOvertake), which ends well before the budget stops the scans.
 	if x.charge.MayOvertake {
 		return true
 	}
@@ -60,7 +61,8 @@ func (x *index) hasMemoryFor(key model.Digest) bool {
 	return isKnown && x.mayUpdate
 }
 
-// put records a message. If it knows another one with its key, it appends the older of the two.
+// put records the message m. If the index has another message with the same key, put appends the older of the two to older. It
+// returns the extended slice.
 func (x *index) put(cur *shard.Cursor, key model.Digest, m entry, older []entry) []entry {
 	if !x.hasMemoryFor(key) {
 		x.unindexed++
@@ -68,7 +70,7 @@ func (x *index) put(cur *shard.Cursor, key model.Digest, m entry, older []entry)
 	}
 	other, isKnown := x.newest[key]
 	if other.From > m.From {
-		// Loading has found m after a publish with its key.
+		// The loader has found m after a newer message with the same key was published.
 		return append(older, m)
 	}
 	other.isSpared = x.mustSpare(cur, other)
@@ -83,12 +85,12 @@ func (x *index) put(cur *shard.Cursor, key model.Digest, m entry, older []entry)
 	return older
 }
 
-// prune forgets the settled messages once they are the majority, which takes constant time per message on average.
+// prune removes the settled messages once they make up most of the index. The amortized time per message is constant.
 func (x *index) prune(machine *shard.Machine, backlog uint64) {
 	if uint64(len(x.newest)) <= 2*backlog {
 		return
 	}
-	unsettled := map[model.Digest]entry{} // a map does not shrink
+	unsettled := map[model.Digest]entry{} // a new map, because a Go map does not shrink
 	for key, m := range x.newest {
 		if !machine.IsSettled(x.sub, m.From) {
 			unsettled[key] = m
@@ -97,15 +99,17 @@ func (x *index) prune(machine *shard.Machine, backlog uint64) {
 	x.newest = unsettled
 }
 
-// updateCharge charges the index, given the numbers of its cursor's ranges and its topic's holes, and decides how it may grow.
+// updateCharge charges the budget for the index, and decides how the index may grow. ranges is the number of the cursor's settled
+// ranges, and holes is the number of the feed's holes.
 //
-// Updates can leave a range and a hole behind each message that stays. A key pays for them in advance, so that it can
-// still be updated when the budget is spent. Messages without a key have not paid, so their ranges end the updates then.
+// Updates can leave a settled range and a hole behind each message that stays. Each key is charged for both in advance, so that a
+// known key can still be updated when the budget has no memory for new keys (see hasMemoryFor). Messages without a key are not
+// charged in advance, so while there is no memory for new keys, updates also stop if there are more ranges than keys.
 func (x *index) updateCharge(b *budget.Budget, ranges, holes int) {
 	keys := len(x.newest) + len(x.flagged)
 	expected := max(keys, ranges)
 	holes = min(holes, expected)
-	prepaid := 2*expected - ranges - holes             // the budget counts the existing ones by itself
+	prepaid := 2*expected - ranges - holes             // the budget already counts existing ranges and holes
 	x.charge.Tracked = int64(holes) * shard.SpanMemory // dispatch charges the user for the ranges
 	b.Update(&x.charge, x.payer, int64(keys)*keyBytes+int64(prepaid)*shard.SpanMemory)
 	x.mayUpdate = ranges <= keys

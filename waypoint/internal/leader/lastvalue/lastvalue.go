@@ -1,22 +1,30 @@
 // Package lastvalue keeps only the newest message for each key in the backlogs that have the limit last-value.
 //
-// Each such subscription has an index from a key to its newest message. The command that stores a message supersedes the
-// previous one with its key, in one of two ways:
+// Each such subscription has an index from each key to the key's newest message. The command that stores a message also
+// supersedes the previous message with the same key, in one of two ways:
 //
-//   - If that message is free, the command drops it with model.CauseSuperseded.
-//   - Otherwise a consumer may be working on it, and its outcome must count. The command flags it, and it is dropped if
-//     it returns. The flag is replicated, because the successor may be acknowledged and deleted before a new leader starts.
+//   - If the previous message is free (see Config.IsFree), the command drops that message with model.CauseSuperseded.
+//   - Otherwise a consumer may be processing the message, and the consumer's outcome must count. The command flags the message,
+//     which is dropped if it returns to the backlog. The flag is replicated, because the successor may be acknowledged and
+//     deleted before a new leader starts.
 //
-// So before a message is sent, every older one with its key is dropped or flagged, and is never sent after it.
-// A free message is also flagged if a slow consumer would otherwise never reach its key (spare.go).
+// For example, message 10 with key A is in flight, and message 11 with key B is waiting. A batch stores message 12 with key A,
+// and message 13 with key B. The same command drops 11 and flags 10. If the consumer accepts 10, the acknowledgment counts as
+// usual. If the consumer releases 10, the leader drops 10 instead of redelivering it. Either way, the consumer gets 12 and 13
+// next.
 //
-// The index is not replicated. It is loaded from the message records after a leader change, a seek, or when the limit is
-// turned on (load.go). Dispatch and evictions wait for that. An index in the state machine would need no loading, but would
-// take memory on every replica, and Apply does not know which messages are in flight.
+// So before a message is sent, every older message with the same key is dropped or flagged, and an older value is never sent
+// after a newer value. A free message is also flagged, instead of dropped, if a slow consumer would otherwise never reach the key
+// (spare.go).
 //
-// The dispatch budget bounds the indexes. A message that an index has no memory for is treated as having no key.
+// The index is not replicated. The leader loads the index from the message records after a leader change, after a seek, or when
+// the limit is turned on (load.go). Dispatch and evictions wait until loading is complete. An index in the state machine would
+// need no loading, but would take memory on every replica, and Apply does not know which messages are in flight.
 //
-// All methods belong to the loop.
+// The dispatch budget bounds the memory of the indexes. If an index has no memory for a message, the message is treated as having
+// no key.
+//
+// All methods must be called on the leader's loop.
 package lastvalue
 
 import (
@@ -34,7 +42,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Config is what the table of one epoch needs. All fields are required.
+// Config configures the Table of one epoch. All fields are required.
 type Config struct {
 	Machine   *shard.Machine
 	Epoch     *loop.Epoch
@@ -43,7 +51,8 @@ type Config struct {
 	Log       *slog.Logger
 	Unindexed prometheus.Counter // counts the messages that an index had no memory for
 
-	// IsFree reports whether a message of a backlog is neither out, locked, nor possibly with an absent router.
+	// IsFree reports whether a message of a backlog is free: not dispatched, not locked by a transaction, and not possibly held
+	// by a disconnected router.
 	IsFree func(cur *shard.Cursor, seq uint64, priority shard.Priority) bool
 	// OnLoaded is called when Table.IsLoading has become false for a subscription.
 	OnLoaded func(cur *shard.Cursor)
@@ -53,13 +62,13 @@ type Config struct {
 type Table struct {
 	cfg    Config
 	bySub  map[uint64]*index
-	byFeed map[uint64]map[uint64]*index // by topic and subscription
+	byFeed map[uint64]map[uint64]*index // by feed and subscription
 	loader loader
 
-	withFlags map[*index]struct{} // may have flagged messages
+	withFlags map[*index]struct{} // the indexes that may have flagged messages
 	flagsDue  bool                // the next batch looks for flagged messages that have returned
 
-	proposedHeads map[uint64]shard.Position // by topic, the head that its indexes expect after the batch
+	proposedHeads map[uint64]shard.Position // by feed, the head that the indexes expect after the batch
 }
 
 // New returns a table that loads the indexes of all subscriptions with last-value.
@@ -74,7 +83,8 @@ func New(cfg Config) *Table {
 	return t
 }
 
-// Update follows a subscription that was created or deleted, or whose limits, position or topic have changed.
+// Update adds, removes or reloads a subscription's index. Call Update when the subscription was created or deleted, or when its
+// limits, position or feed have changed.
 func (t *Table) Update(sub uint64) {
 	cur, exists := t.cfg.Machine.Cursor(sub)
 	needsIndex := exists && cur.Limits.LastValue == model.On
@@ -119,7 +129,7 @@ func (t *Table) End() {
 	}
 }
 
-// Subscribers returns how many subscriptions of a topic have last-value.
+// Subscribers returns how many subscriptions of a feed have last-value.
 func (t *Table) Subscribers(feed uint64) int { return len(t.byFeed[feed]) }
 
 // IsSuperseded reports whether a message is flagged, and must be dropped instead of sent.
@@ -128,8 +138,8 @@ func (t *Table) IsSuperseded(sub, seq uint64) bool {
 	return x != nil && x.isFlagged(seq) && !x.maySend(x.flagged[seq])
 }
 
-// Append adds to the batch what the projected messages of a topic supersede. enters reports
-// whether one of them enters a subscription's backlog.
+// Append makes the batch drop or flag the messages that a feed's new messages supersede. messages have the positions that ingest
+// has predicted. enters reports whether a new message enters a subscription's backlog.
 func (t *Table) Append(b *batch.Batch, feed uint64, messages []message.Message, enters func(sub, seq uint64) bool) {
 	var keyed []*message.Message
 	for i := range messages {
@@ -155,8 +165,8 @@ func (t *Table) Append(b *batch.Batch, feed uint64, messages []message.Message, 
 	}
 }
 
-// supersede makes the batch get rid of messages whose keys have newer values. It drops those that are free, and flags the
-// others. ops is the list of the command that takes the drop.
+// supersede makes the batch drop the outdated messages that are free, and flag the other outdated messages. The drop is appended
+// to ops, which is a list in the batch's command.
 func (t *Table) supersede(b *batch.Batch, x *index, outdated []entry, ops *[]shard.Drop) {
 	if len(outdated) == 0 {
 		return
@@ -166,7 +176,8 @@ func (t *Table) supersede(b *batch.Batch, x *index, outdated []entry, ops *[]sha
 	if len(drops) == 0 && len(flags) == 0 {
 		return
 	}
-	// Dispatch waits for the command. If that were lost, a message that was sent meanwhile would have overtaken these (G3).
+	// Make dispatch wait for the command. If the command were lost, a message that was sent meanwhile would have overtaken the
+	// outdated messages (G3).
 	change := b.Change(x.sub)
 	change.Evicts = true
 	b.Size += batch.RangesBytes(len(drops) + len(flags))
@@ -182,27 +193,28 @@ func (t *Table) supersede(b *batch.Batch, x *index, outdated []entry, ops *[]sha
 	}
 }
 
-// dropOrFlag decides about each outdated message, and updates the index's flags. It returns the messages to drop, and the
-// seqs of those that it has newly flagged.
+// dropOrFlag decides whether to drop or flag each outdated message, and updates x.flagged. It returns the messages to drop, and
+// the seqs of the newly flagged messages.
 func (t *Table) dropOrFlag(b *batch.Batch, x *index, outdated []entry) (drops []shard.Range, flags []uint64) {
 	cur, _ := t.cfg.Machine.Cursor(x.sub)
 	lastStored := t.cfg.Machine.LastSeq()
 	hasConsumer := len(cur.Holders) > 0
 	for _, m := range outdated {
 		seq := m.From
-		// A spared message stays only for a consumer that is attached. One that was away catches up with one message for each key.
+		// A spared message stays only while a consumer is attached. A consumer that was away catches up with one message per key.
 		staysForConsumer := x.maySend(m) && hasConsumer
 		switch {
 		case seq > lastStored:
-			// The same batch stores it, so no consumer can have it.
+			// The same batch stores the message, so no consumer can have received it.
 			drops = append(drops, m.Range)
 		case t.isGone(b, x, seq):
-			// Nothing is left to drop, and it cannot return.
+			// The message has left the backlog for good, so no flag is needed.
 			delete(x.flagged, seq)
 		case !staysForConsumer && t.cfg.IsFree(&cur, seq, m.priority):
 			drops = append(drops, m.Range)
 		case !x.isFlagged(seq):
-			// A consumer may be working on it, or is still to get it. It is dropped if it returns.
+			// The superseded message may be in flight, or was spared for a slow consumer, so we cannot drop it yet. Flag the
+			// message, so that it is dropped if it returns to the backlog.
 			x.flagged[seq] = m
 			flags = append(flags, seq)
 		}
@@ -210,7 +222,7 @@ func (t *Table) dropOrFlag(b *batch.Batch, x *index, outdated []entry) (drops []
 	return drops, flags
 }
 
-// mergeRanges sorts ranges in place, and returns a list in which adjacent ones are joined.
+// mergeRanges sorts ranges in place, and returns a list in which adjacent ranges are joined.
 func mergeRanges(ranges []shard.Range) (merged []shard.Range) {
 	batch.SortRanges(ranges)
 	for _, r := range ranges {
@@ -219,7 +231,7 @@ func mergeRanges(ranges []shard.Range) (merged []shard.Range) {
 	return merged
 }
 
-// isGone reports whether a stored message has left the backlog, or the batch drops it already.
+// isGone reports whether a stored message has left the backlog, or is already dropped by the batch.
 func (t *Table) isGone(b *batch.Batch, x *index, seq uint64) bool {
 	return t.cfg.Machine.IsSettled(x.sub, seq) || b.Changes[x.sub].Drops(seq)
 }
@@ -230,11 +242,11 @@ func (t *Table) Tick() {
 	t.loader.hasFailed = false
 }
 
-// Collect adds the drops that no publish causes: of messages that loading finds, and of flagged ones that have returned.
-// Dispatch would also drop the latter, but only when a consumer has credit.
+// Collect adds the drops that no publish causes: superseded messages that the loader finds, and flagged messages that have
+// returned to the backlog. Dispatch would also drop the latter, but only when a consumer has credit.
 func (t *Table) Collect(b *batch.Batch) {
 	if b.ChangesSubscriptions() {
-		return // it may turn last-value off
+		return // the batch may turn last-value off
 	}
 	t.collectPages(b)
 	if t.flagsDue {
@@ -243,7 +255,7 @@ func (t *Table) Collect(b *batch.Batch) {
 	}
 }
 
-// collectReturned checks up to maxRecords flagged messages. Maps have a random order, so each gets its turn.
+// collectReturned checks up to maxRecords flagged messages. Map iteration is random, so every message is checked eventually.
 func (t *Table) collectReturned(b *batch.Batch) {
 	left := maxRecords
 	for x := range t.withFlags {
@@ -257,14 +269,15 @@ func (t *Table) collectReturned(b *batch.Batch) {
 		left -= len(sample)
 		t.supersede(b, x, sample, &b.Cmd.Drop)
 		if len(x.flagged) == 0 {
-			x.flagged = map[uint64]entry{} // a map does not shrink
+			x.flagged = map[uint64]entry{} // a new map, because a Go map does not shrink
 			delete(t.withFlags, x)
 			t.account(x)
 		}
 	}
 }
 
-// Applied follows the subscriptions that a batch has created, and the backlogs that it has changed.
+// Applied adds indexes for the subscriptions that a batch has created, and updates the charges of the backlogs that the batch has
+// changed.
 func (t *Table) Applied(b *batch.Batch) {
 	for i := range b.Cmd.CreateCursor {
 		t.Update(b.Cmd.CreateCursor[i].Sub)
@@ -274,7 +287,8 @@ func (t *Table) Applied(b *batch.Batch) {
 		for _, x := range slices.Collect(maps.Values(t.byFeed[id])) {
 			t.account(x)
 			if feed.Head != head {
-				// The state machine has refused a publish, so the index has positions that belong to other messages.
+				// The state machine has refused a publish, so the predicted positions in the index belong to other messages.
+				// Reload the index.
 				t.remove(x)
 				t.Update(x.sub)
 			}
@@ -295,7 +309,7 @@ func (t *Table) Applied(b *batch.Batch) {
 	}
 }
 
-// account prunes an index, charges the budget for it, and reports the messages that it has had no memory for.
+// account prunes an index, updates its charge in the budget, and reports the messages that were not indexed for lack of memory.
 func (t *Table) account(x *index) {
 	cur, _ := t.cfg.Machine.Cursor(x.sub)
 	x.prune(t.cfg.Machine, cur.Backlog.Messages)

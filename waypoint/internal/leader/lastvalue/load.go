@@ -11,16 +11,16 @@ import (
 // maxRecords bounds one read and one check of flagged messages, and so the drops that each adds to a batch.
 const maxRecords = 8192
 
-// loader reads the records of backlogs off the loop. It has one read at a time, which the loading indexes share equally.
-// Publishes go straight into an index, so loading ends where the backlog ended when it began.
+// loader reads the records of backlogs off the loop. One read is in flight at a time, and the loading indexes share that read
+// equally. New publishes go straight into an index, so the loader reads only up to where the backlog ended when loading began.
 type loader struct {
 	waiting   queue.Ring[*page]
-	reading   []*page // they belong to the reader's goroutine until isRead
+	reading   []*page // owned by the reader's goroutine until isRead is set
 	isRead    bool
 	hasFailed bool // no read starts until the next tick
 }
 
-// page is the part of a backlog that its index has yet to load, with the records that were last read from it.
+// page is the part of a backlog that an index has yet to load, with the records from the last read.
 type page struct {
 	index         *index
 	from, through uint64 // the seqs that are not read yet
@@ -34,8 +34,8 @@ type record struct {
 	at  entry
 }
 
-// IsLoading reports whether a subscription's index is incomplete. Any of its messages may turn out to be superseded, so
-// none may be sent, and the size of the backlog is no reason to drop or skip any.
+// IsLoading reports whether a subscription's index is incomplete. While the index loads, any message may turn out to be
+// superseded. So no message may be sent, and none may be dropped because of the backlog's size.
 func (t *Table) IsLoading(sub uint64) bool {
 	x := t.bySub[sub]
 	return x != nil && x.isLoading
@@ -88,7 +88,7 @@ func (p *page) read(machine *shard.Machine, n int) error {
 	return err
 }
 
-// load puts the records of a page into its index, and adds what they supersede to the batch.
+// load puts the records of a page into the index, and makes the batch drop or flag the superseded messages.
 func (t *Table) load(b *batch.Batch, p *page) {
 	x := p.index
 	cur, _ := t.cfg.Machine.Cursor(x.sub)
@@ -96,7 +96,7 @@ func (t *Table) load(b *batch.Batch, p *page) {
 	for _, r := range p.records {
 		switch {
 		case t.isGone(b, x, r.at.From):
-			// It was settled since the read.
+			// The message was settled after the read.
 		case t.cfg.Machine.IsSuperseded(x.sub, r.at.From):
 			older = append(older, r.at)
 		default:
@@ -110,7 +110,7 @@ func (t *Table) load(b *batch.Batch, p *page) {
 		t.cfg.Log.Error("cannot read the keys of a backlog with last-value", "subscription", x.sub, "error", p.err)
 		t.loader.hasFailed = true
 	}
-	// After the last drops it takes one more turn, so that the limits and alarms see the backlog without them.
+	// After the last drops, loading takes one more turn, so that limits and alarms see the backlog without the dropped messages.
 	if p.from <= p.through || len(older) > 0 {
 		t.loader.waiting.Push(p)
 		return

@@ -10,10 +10,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Enforce adds the suspensions and drops that the appended messages cause to the batch.
+// Enforce adds to the batch the suspensions and drops that the appended messages cause.
 func (r *Limiter) Enforce(b *batch.Batch, a *FeedAppend, near *Near) {
-	// Suspensions come first, because the next steps must know where each backlog will end. Evictions come last, so that
-	// they count neither superseded messages nor those for other subscriptions.
+	// Suspensions come first, because the later steps must know where each backlog will end. Evictions come last, so that neither
+	// superseded messages nor messages for other subscriptions count toward a limit.
 	for i := range near.Suspend {
 		cur := &near.Suspend[i]
 		suspendIfFull(b, a, cur, r.grantExemption(b, cur), r.cfg.LastValues.Forecast(b, cur))
@@ -32,8 +32,8 @@ func (r *Limiter) Enforce(b *batch.Batch, a *FeedAppend, near *Near) {
 	}
 }
 
-// suspendIfFull suspends a cursor before the first appended message that exceeds its limits, if there is one.
-// forecast is nil without last-value.
+// suspendIfFull suspends a cursor just before the first appended message that would exceed the cursor's limits, if any. forecast
+// is nil unless the subscription has last-value.
 func suspendIfFull(b *batch.Batch, a *FeedAppend, cur *shard.Cursor, exempt uint64, forecast *lastvalue.Forecast) {
 	before := b.Remaining(cur.Sub, cur.Backlog)
 	l := cur.SizeLimits()
@@ -46,7 +46,7 @@ func suspendIfFull(b *batch.Batch, a *FeedAppend, cur *shard.Cursor, exempt uint
 		peaks := a.peaks(cur.Sub, before, forecast)
 		backlogWith = func(i int) shard.Totals { return withoutExempt(peaks[i], exempt) }
 	}
-	// backlogWith never decreases, so a binary search finds how many of them fit.
+	// backlogWith never decreases, so a binary search finds how many of the appended messages fit.
 	fit := sort.Search(len(a.Messages), func(i int) bool { return shard.Excess(l, backlogWith(i)) != shard.Totals{} })
 	if fit == len(a.Messages) {
 		return
@@ -60,13 +60,13 @@ func suspendIfFull(b *batch.Batch, a *FeedAppend, cur *shard.Cursor, exempt uint
 		cause = model.CauseMaxMessages
 	}
 	if l.Overflow == model.OverflowSuspend && cause != model.CauseDisk {
-		// The cause disk stays, so that the gap names the true reason (G6). capacity.AwaitsResume recognizes both causes.
+		// CauseDisk is not replaced, so that the gap reports the true reason (G6). Cursor.AwaitsResume recognizes both causes.
 		cause = model.CauseSuspended
 	}
 	b.Cmd.SuspendCursor = append(b.Cmd.SuspendCursor, shard.SuspendCursor{Sub: cur.Sub, Cause: cause, At: at})
 }
 
-// peaks returns, for each appended message, the largest size that a backlog with last-value has up to that message.
+// peaks returns, for each appended message, the largest size that a last-value backlog reaches up to that message.
 func (a *FeedAppend) peaks(sub uint64, backlog shard.Totals, forecast *lastvalue.Forecast) []shard.Totals {
 	peaks := make([]shard.Totals, len(a.Messages))
 	var peak shard.Totals
@@ -81,14 +81,14 @@ func (a *FeedAppend) peaks(sub uint64, backlog shard.Totals, forecast *lastvalue
 	return peaks
 }
 
-// isFor reports whether a subscription gets the appended message at seq, unless it is suspended.
+// isFor reports whether a subscription gets the appended message at seq. It ignores suspensions.
 func (a *FeedAppend) isFor(sub, seq uint64) bool {
 	i := sort.Search(len(a.Targeted), func(i int) bool { return a.Targeted[i].At.Through >= seq })
 	isTargeted := i < len(a.Targeted) && a.Targeted[i].At.From <= seq
 	return !isTargeted || a.Targeted[i].IsFor(sub)
 }
 
-// backlogEnds returns a function that gives the seq at which a backlog of the topic ends after the batch.
+// backlogEnds returns a function that gives the seq at which a subscription's backlog will end after the batch.
 func (r *Limiter) backlogEnds(b *batch.Batch, a *FeedAppend) func(sub uint64) uint64 {
 	ends := make(map[uint64]uint64, len(b.Cmd.SuspendCursor))
 	for _, op := range b.Cmd.SuspendCursor {
@@ -105,14 +105,14 @@ func (r *Limiter) backlogEnds(b *batch.Batch, a *FeedAppend) func(sub uint64) ui
 	}
 }
 
-// supersede applies last-value. A message replaces an older one only in the backlogs that it enters.
+// supersede applies last-value. A new message replaces an older message only in the backlogs that the new message enters.
 func (r *Limiter) supersede(b *batch.Batch, a *FeedAppend) {
 	endOf := r.backlogEnds(b, a)
 	r.cfg.LastValues.Append(b, a.ID, a.Messages, func(sub, seq uint64) bool { return seq <= endOf(sub) && a.isFor(sub, seq) })
 }
 
-// dropTargeted drops each targeted message from the other subscriptions. A suspended one would not store it, but
-// would count it as missed, and could have it redelivered.
+// dropTargeted drops each TargetedMessage from the subscriptions that must not get the message. That includes suspended
+// subscriptions, which would otherwise count the message as dropped while suspended, and could have the message redelivered.
 func (r *Limiter) dropTargeted(b *batch.Batch, a *FeedAppend) {
 	endOf := r.backlogEnds(b, a)
 	for _, sub := range r.cfg.Machine.Subscribers(a.ID) {
@@ -127,7 +127,7 @@ func (r *Limiter) dropTargeted(b *batch.Batch, a *FeedAppend) {
 			cause := model.CauseElsewhere
 			if m.isAddressedTo(sub) {
 				if !entersBacklog {
-					continue // the suspension counts the message as missed
+					continue // already counted as dropped while suspended
 				}
 				cause = m.NoRoom[sub]
 			}

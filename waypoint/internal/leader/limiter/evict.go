@@ -11,9 +11,15 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// eviction selects the messages that one subscription drops in a batch. It splits the backlog into free ranges, which no
-// router holds, and deliveries in flight. Limits drop free messages first, and report a message that a client may have
-// processed with model.CauseInFlight.
+// eviction selects the messages that one subscription drops in a batch. There are these kinds of messages:
+//
+//   - A free message is waiting for a consumer (see freeRanges). Limits drop free messages first.
+//   - A free message is in doubt if a router that has not yet reattached to a new leader may hold the message.
+//   - A message is out if its dispatch.Entry is in any state but Waiting, for example in flight or locked by a transaction.
+//
+// If a client may have processed a message that a limit drops, the cause is model.CauseInFlight. For example, a backlog has
+// messages 1 to 10, and 1 to 3 are in flight. If all have 1 KiB and max-bytes must free 8 KiB, the eviction drops 4 to 10 with
+// the limit's cause, and then 1 with CauseInFlight.
 type eviction struct {
 	sub    uint64
 	cursor *shard.Cursor
@@ -21,18 +27,18 @@ type eviction struct {
 	change *batch.Change
 	finder message.Finder
 
-	locked  map[uint64]shard.Range // by seq; neither free nor in flight
+	locked  map[uint64]shard.Range // locked by transactions, by seq; neither free nor in flight
 	inDoubt uint64                 // see View.InDoubt
-	checked int                    // the records that dropInDoubt has read
+	checked int                    // how many records dropInDoubt has read
 	free    freeRanges
-	drops   []shard.Drop // the result, one for each cause
+	drops   []shard.Drop // the result: one Drop for each cause
 }
 
-// newEviction starts an eviction from the backlog up to end, without what the batch already removes from it. appended
-// are the messages that the batch appends to the topic.
+// newEviction starts an eviction from the backlog up to end, excluding the messages that the batch already removes. appended
+// holds the messages that the batch appends to the feed.
 func (r *Limiter) newEviction(b *batch.Batch, cur *shard.Cursor, end shard.Position, appended []message.Message) *eviction {
 	if b.Suspended(cur) {
-		// A suspended backlog has none of the later messages of its topic.
+		// A suspended backlog ends at cur.End, and does not include the feed's later messages.
 		end = cur.End
 		appended = nil
 	}
@@ -54,7 +60,7 @@ func (r *Limiter) newEviction(b *batch.Batch, cur *shard.Cursor, end shard.Posit
 	return e
 }
 
-// entry returns the dispatch state of a message, or nil if it has none.
+// entry returns the dispatch state of a message, or nil if dispatch has no entry for the message.
 func (e *eviction) entry(seq uint64) *dispatch.Entry {
 	if e.core == nil {
 		return nil
@@ -62,19 +68,19 @@ func (e *eviction) entry(seq uint64) *dispatch.Entry {
 	return e.core.Find(seq)
 }
 
-// isFree reports whether a message of the backlog is neither out, locked nor dropped already.
+// isFree reports whether a message of the backlog is not out, not locked, and not already dropped by the batch.
 func (e *eviction) isFree(seq uint64) bool {
 	entry := e.entry(seq)
 	return (entry == nil || entry.State == dispatch.Waiting) && e.mayDrop(seq)
 }
 
-// mayDrop reports whether a message is neither locked nor dropped already.
+// mayDrop reports whether a message is neither locked nor already dropped by the batch.
 func (e *eviction) mayDrop(seq uint64) bool {
 	_, locked := e.locked[seq]
 	return !locked && !e.change.Drops(seq)
 }
 
-// drop adds a range to the result, unless it has no messages.
+// drop adds x to the result, unless x is empty.
 func (e *eviction) drop(cause model.Cause, x shard.Range) {
 	if x.After.Messages == x.Before.Messages {
 		return
@@ -93,8 +99,8 @@ func (e *eviction) drop(cause model.Cause, x shard.Range) {
 // dropFront drops x, which is a prefix of the first free range.
 func (e *eviction) dropFront(cause model.Cause, x shard.Range) {
 	e.free.consume(x)
-	// A router that has not reattached may hold the messages up to inDoubt. If x extends
-	// beyond that seq, it is split there. A failed search leaves all of x in doubt.
+	// A router that has not reattached may hold the messages up to inDoubt. If x extends beyond inDoubt, split x there. If the
+	// search fails, treat all of x as in doubt.
 	if x.From <= e.inDoubt {
 		inDoubtRange := x
 		if x.Through > e.inDoubt {
@@ -110,16 +116,17 @@ func (e *eviction) dropFront(cause model.Cause, x shard.Range) {
 	e.drop(cause, x)
 }
 
-// maxCheckedRecords bounds the records that dropInDoubt reads for one eviction, because it runs on the loop.
+// maxCheckedRecords bounds the records that dropInDoubt reads for one eviction, because the reads block the loop.
 const maxCheckedRecords = 16 << 10
 
-// dropInDoubt drops x as in flight, except for the messages that urgent ones have only overtaken.
+// dropInDoubt drops x with model.CauseInFlight. With priority delivery, a message above the high-water mark of its own priority
+// was only overtaken by urgent messages and never sent, so that message is dropped with cause instead.
 func (e *eviction) dropInDoubt(cause model.Cause, x shard.Range) {
 	if cur := e.cursor; cur.PriorityMarks != nil && e.checked < maxCheckedRecords {
 		// A failed read leaves the rest of x in doubt.
 		_, _ = message.ScanBacklog(e.finder.Machine, e.sub, x.From, func(m *shard.Message) bool {
 			e.checked++
-			var p shard.Priority // the default applies within a group
+			var p shard.Priority // a message in a group has the default priority
 			if m.Group == 0 {
 				p = m.Priority
 			}
@@ -135,7 +142,7 @@ func (e *eviction) dropInDoubt(cause model.Cause, x shard.Range) {
 	e.drop(model.CauseInFlight, x)
 }
 
-// droppableOutRanges returns, in order, the messages that are out, that the batch may drop, and that match.
+// droppableOutRanges returns, in seq order, the messages that are out, satisfy match, and may be dropped by the batch.
 func (e *eviction) droppableOutRanges(match func(*dispatch.Entry) bool) (found []shard.Range) {
 	if e.core == nil {
 		return nil
@@ -151,7 +158,8 @@ func (e *eviction) droppableOutRanges(match func(*dispatch.Entry) bool) (found [
 
 func isSent(e *dispatch.Entry) bool { return e.State == dispatch.Sent }
 
-// staysInBacklog reports whether a message has no outcome that removes it. One whose failure is being committed stays.
+// staysInBacklog reports whether a message has no pending outcome that will remove it from the backlog. A message stays if the
+// pending outcome is a failure.
 func staysInBacklog(e *dispatch.Entry) bool {
 	return e.State != dispatch.Settling || e.Outcome.Result == dispatch.Returned
 }
@@ -161,12 +169,12 @@ func shortfall(need, have shard.Totals) shard.Totals {
 	return shard.Totals{Messages: need.Messages - min(have.Messages, need.Messages), Bytes: need.Bytes - min(have.Bytes, need.Bytes)}
 }
 
-// dropOldest drops the oldest messages until they amount to need, and returns their totals.
+// dropOldest drops the oldest messages until need is covered, and returns the dropped totals.
 func (e *eviction) dropOldest(cause model.Cause, need shard.Totals) (dropped shard.Totals) {
 	for !dropped.Covers(need) && e.free.front() != nil {
 		x := *e.free.front()
 		if dropped.Add(x.Totals()).Covers(need) && x.Totals().Messages > 1 {
-			// A prefix of x may be enough. end is the running total of the topic at which need is met.
+			// A prefix of x may be enough. end is the feed's running total at which need is covered.
 			end := shortfall(x.Before.Add(need), dropped)
 			m, ok := e.finder.First(x, message.Target{Messages: end.Messages, Bytes: end.Bytes})
 			if !ok {
@@ -181,11 +189,11 @@ func (e *eviction) dropOldest(cause model.Cause, need shard.Totals) (dropped sha
 	if dropped.Covers(need) || cause == model.CauseMaxMessages {
 		return dropped
 	}
-	// No free message is left, and a limit on bytes also counts those in flight (G6).
+	// No free message is left. Continue with the messages in flight, which a limit on bytes also counts (G6).
 	return e.dropInFlight(e.droppableOutRanges(isSent), dropped, need)
 }
 
-// dropInFlight drops the first of the given messages until dropped covers need, and returns the new totals.
+// dropInFlight drops the given messages in order until dropped covers need, and returns the new value of dropped.
 func (e *eviction) dropInFlight(messages []shard.Range, dropped, need shard.Totals) shard.Totals {
 	for _, x := range messages {
 		if dropped.Covers(need) {
@@ -197,13 +205,13 @@ func (e *eviction) dropInFlight(messages []shard.Range, dropped, need shard.Tota
 	return dropped
 }
 
-// dropNewest is like dropOldest, from the other end. need has either messages or bytes.
+// dropNewest is like dropOldest, but starts with the newest message. Only one of need.Messages and need.Bytes may be set.
 func (e *eviction) dropNewest(cause model.Cause, need shard.Totals) (dropped shard.Totals) {
 	for free := e.free.all(); len(free) > 0 && !dropped.Covers(need); free = e.free.list {
 		last := &free[len(free)-1]
 		x := *last
 		if missing := shortfall(need, dropped); x.Totals().Covers(missing) {
-			// Find the first message that does not fit within what may stay.
+			// Only a suffix of x has to be dropped. Find the first message of that suffix.
 			t := message.Target{Messages: x.After.Messages - missing.Messages + 1}
 			if need.Messages == 0 {
 				t = message.Target{Bytes: x.After.Bytes - missing.Bytes + 1}
@@ -233,20 +241,20 @@ func (e *eviction) dropNewest(cause model.Cause, need shard.Totals) (dropped sha
 	if dropped.Covers(need) || cause == model.CauseMaxMessages {
 		return dropped
 	}
-	// No free message is left, and a limit on bytes also counts those in flight (G6).
+	// No free message is left. Continue with the messages in flight, which a limit on bytes also counts (G6).
 	inFlight := e.droppableOutRanges(isSent)
 	slices.Reverse(inFlight)
 	return e.dropInFlight(inFlight, dropped, need)
 }
 
-// takeUpTo calls take for the free messages before the first one that reaches t, range by range. take must consume the
+// takeUpTo calls take for each range of free messages that precedes the first message to reach t. take must either consume the
 // range and return true, or return false to stop.
 func (e *eviction) takeUpTo(t message.Target, take func(shard.Range) bool) {
 	first := e.free.front()
 	if first == nil {
 		return
 	}
-	// One search covers all ranges, because a target that is reached stays reached.
+	// One search is enough for all ranges, because once a message reaches a Target, all later messages do too.
 	limit, hasLimit := e.finder.First(shard.Range{From: first.From, Through: e.free.end.Seq}, t)
 	if e.finder.Failed {
 		return // a storage failure is about to end the process
@@ -257,14 +265,14 @@ func (e *eviction) takeUpTo(t message.Target, take func(shard.Range) bool) {
 			x.Through = limit.Seq - 1
 			x.After = limit.Before
 		}
-		isPastLimit := x.After.Messages <= x.Before.Messages // nothing of the range precedes limit
+		isPastLimit := x.After.Messages <= x.Before.Messages // x starts at or after limit
 		if isPastLimit || !take(x) {
 			return
 		}
 	}
 }
 
-// spareInDoubt keeps the eviction from dropping the free messages up to inDoubt, and returns their number.
+// spareInDoubt protects the free messages up to inDoubt from this eviction, and returns their number.
 func (e *eviction) spareInDoubt() (spared uint64) {
 	e.takeUpTo(message.Target{SeqAbove: e.inDoubt}, func(x shard.Range) bool {
 		e.free.consume(x)
@@ -280,13 +288,14 @@ func (e *eviction) dropOlder(cutoff int64) {
 		e.dropFront(model.CauseMaxAge, x)
 		return true
 	})
-	// Unlike a TTL, max-age is a limit of the backlog, so it also drops messages in flight.
+	// Unlike a TTL, max-age is a limit on the backlog, so max-age also drops messages in flight.
 	for _, x := range e.droppableOutRanges(func(entry *dispatch.Entry) bool { return isSent(entry) && entry.Time <= cutoff }) {
 		e.drop(model.CauseInFlight, x)
 	}
 }
 
-// findForOperator returns a message, unless it is not in the backlog or the batch settles it.
+// findForOperator returns the message at seq. It returns false if the message is not in the backlog, is locked, or is about to be
+// settled.
 func (e *eviction) findForOperator(seq uint64) (message.Message, bool) {
 	entry := e.entry(seq)
 	isLeaving := entry != nil && !staysInBacklog(entry)
@@ -312,7 +321,7 @@ func (e *eviction) dropThrough(seq uint64, spareInFlight bool) {
 	if e.finder.Failed {
 		return // ranges lacks the free messages, so the result would be partial
 	}
-	batch.SortRanges(ranges) // so that adjacent ones merge
+	batch.SortRanges(ranges) // so that adjacent ranges merge
 	for _, x := range ranges {
 		e.drop(model.CauseOperator, x)
 	}

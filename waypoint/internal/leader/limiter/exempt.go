@@ -6,12 +6,21 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// max-messages counts what waits, unless the overflow is reject. The other messages are exempt: those in flight, and as many
-// more as the consumers have credit and window for. Whether a consumer may take a particular message is not known when it is
-// stored, so its credit counts anyway. Either way, a consumer exempts at most one window.
+// max-messages limits the messages that wait for a consumer, so that a burst causes no drops while the consumers can take the
+// messages. Unless the overflow mode is reject, these messages are exempt from the limit:
+//
+//   - the messages in flight, and
+//   - as many further messages as the consumers have credit for, within each consumer's window (max-in-flight).
+//
+// When a message is stored, the leader does not yet know whether a given consumer may take that message, so the consumer's credit
+// counts regardless. In total, a consumer exempts at most one window.
+//
+// For example, max-messages is 100, and the only consumer has 30 messages in flight and credit for 20 more. Then 50 messages are
+// exempt, and the backlog overflows above 150. If the credit is 5,000 instead, the default window of 1,000 leaves room for 970
+// more deliveries, so 1,000 messages are exempt and the backlog overflows above 1,100.
 
-// Counted returns the part of a backlog that counts toward its size limits. isExact is false while routers may still report
-// deliveries to a new leader, or last-value is loading its keys. The number of messages may then be too high.
+// Counted returns the part of a backlog that counts toward the size limits. isExact is false while routers may still report
+// deliveries to a new leader, or while last-value is loading its keys. counted.Messages may then be too high.
 func (r *Limiter) Counted(cur *shard.Cursor) (counted shard.Totals, isExact bool) {
 	if cur.Limits.Overflow == model.OverflowReject {
 		return cur.Backlog, true
@@ -21,7 +30,7 @@ func (r *Limiter) Counted(cur *shard.Cursor) (counted shard.Totals, isExact bool
 	return withoutExempt(cur.Backlog, view.exempt(cur.Limits)), isExact
 }
 
-// exempt returns how many messages the known consumers exempt.
+// exempt returns how many messages are exempt because of the consumers that dispatch knows.
 func (v *View) exempt(l model.Limits) uint64 {
 	if v.Core == nil {
 		return 0
@@ -29,16 +38,17 @@ func (v *View) exempt(l model.Limits) uint64 {
 	return uint64(v.Core.Unacked()) + v.Core.UsableCredit(shard.MaxInFlight(l))
 }
 
-// grantExemption returns how many messages are exempt in a backlog as the batch leaves it. It has the backlog checked again
-// later, because deliveries can return and credit can end without a publish.
+// grantExemption returns how many messages of a backlog will be exempt after the batch. If there are any, it schedules another
+// check of the backlog, because an exemption can end without a publish: deliveries can return, and credit can be withdrawn.
 func (r *Limiter) grantExemption(b *batch.Batch, cur *shard.Cursor) uint64 {
 	view := r.cfg.Cursors.View(cur)
 	exempt := view.exempt(cur.Limits)
 	if change := b.Changes[cur.Sub]; change != nil {
-		exempt -= min(exempt, change.Outcomes) // the core has these deliveries until the batch is applied
+		exempt -= min(exempt, change.Outcomes) // The core counts these settled deliveries until the batch is applied.
 	}
 	if r.expectsReports(view.InDoubt) {
-		// Presume that the routers hold all that they may, and that each has a consumer with a window of credit.
+		// Until the routers have reported, assume that every message in doubt is in flight, and that each router has a consumer
+		// with a full window of credit.
 		exempt += r.newEviction(b, cur, cur.End, nil).spareInDoubt()
 		exempt += uint64(len(cur.Holders) * shard.MaxInFlight(cur.Limits))
 	}
@@ -48,7 +58,7 @@ func (r *Limiter) grantExemption(b *batch.Batch, cur *shard.Cursor) uint64 {
 	return exempt
 }
 
-// expectsReports reports whether routers still have time to say which of the messages up to View.InDoubt they hold.
+// expectsReports reports whether routers still have time (ReattachGrace) to report their deliveries up to View.InDoubt.
 func (r *Limiter) expectsReports(inDoubt uint64) bool {
 	return inDoubt != 0 && r.cfg.Now().Sub(r.cfg.Started) <= ReattachGrace
 }

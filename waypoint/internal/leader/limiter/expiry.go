@@ -10,19 +10,19 @@ import (
 )
 
 const (
-	// expiryInterval is the minimum time between two expiry scans, so that one batch drops what has expired in between.
+	// expiryInterval is the minimum time between two expiry scans, so that messages that expire close together share a batch.
 	expiryInterval = 50 * time.Millisecond
 	// expiryPage is how many due subscriptions a scan fetches from the state machine at a time.
 	expiryPage = 64
-	// maxExpiryRanges is how many separate ranges of a backlog one check examines. Each may need a read.
+	// maxExpiryRanges bounds the free ranges that one check of a backlog examines, because each range may need a disk read.
 	maxExpiryRanges = 256
-	// ReattachGrace is how long a new leader waits for routers to report their deliveries before a TTL or
-	// max-messages drops what they may hold. Neither drops a message that is known to be in flight.
+	// ReattachGrace is how long a new leader waits for routers to report their deliveries. Until then, TTLs and max-messages do
+	// not drop the messages that a router may hold. Neither ever drops a message that is known to be in flight.
 	ReattachGrace = 10 * time.Second
 )
 
-// UntilNextExpiry returns how long the loop may sleep before the next expiry scan. It is at most a second, because the
-// group's clock may run at another rate than the local one.
+// UntilNextExpiry returns how long the loop may sleep before the next expiry scan. The result is at most a second, because the
+// Raft group's clock may run at a different rate from the local clock.
 func (r *Limiter) UntilNextExpiry() time.Duration {
 	deadline, ok := r.cfg.Machine.Expiries.Next()
 	if !ok {
@@ -46,8 +46,8 @@ func (r *Limiter) collectExpired(b *batch.Batch) {
 	r.scanExpiries(b, now)
 }
 
-// scanExpiries checks the subscriptions that are due, starting with those that have waited longest. It checks at least
-// one, and none twice for the same rule.
+// scanExpiries checks the subscriptions that are due, longest-waiting first, until the scan budget is used up. At least one
+// subscription is checked, and none twice for the same rule (max-age or TTL).
 func (r *Limiter) scanExpiries(b *batch.Batch, now int64) {
 	budget := batch.NewScanBudget(r.cfg.Clock, r.cfg.CommandBytes)
 	for {
@@ -68,8 +68,8 @@ func (r *Limiter) scanExpiries(b *batch.Batch, now int64) {
 	}
 }
 
-// checkExpiry drops a subscription's messages that exceed max-age, or the expired ones at its front. For a TTL check, it
-// returns the time of the next one, as ExpiryTracker.Checked takes it.
+// checkExpiry drops either a subscription's messages that exceed max-age, or the expired messages at the front of its backlog.
+// After a TTL check, nextTTL is the time of the next TTL check, in the form that ExpiryTracker.Checked expects.
 func (r *Limiter) checkExpiry(b *batch.Batch, budget *batch.ScanBudget, check shard.ExpiryCheck, now int64) (nextTTL int64) {
 	if !check.OverAge && !check.TTL {
 		return 0
@@ -83,7 +83,7 @@ func (r *Limiter) checkExpiry(b *batch.Batch, budget *batch.ScanBudget, check sh
 		return 0
 	}
 	e := r.newEviction(b, &cur, head, nil)
-	// While routers may still report that they hold the first message, the check repeats every second.
+	// While a router may still report the first message as in flight, the check repeats every second.
 	next := now + time.Second.Milliseconds()
 	if !r.awaitsRouters(e) {
 		next = r.dropExpired(e, &cur, now)
@@ -95,13 +95,14 @@ func (r *Limiter) checkExpiry(b *batch.Batch, budget *batch.ScanBudget, check sh
 	return next
 }
 
-// ageCutoff returns the time at or before which a subscription's messages exceed its max-age at now.
+// ageCutoff returns the latest storage time of a message that exceeds the subscription's max-age at now.
 func (r *Limiter) ageCutoff(cur *shard.Cursor, now int64) int64 {
 	return r.cfg.Raft.Timeline().Cutoff(now, max(cur.Limits.MaxAge().Milliseconds(), 1))
 }
 
-// dropOverAge returns the drops of a subscription's messages that exceed its max-age at now. If expired messages are
-// dead-lettered, it moves them instead. As with a TTL, those in flight are then left to their consumers.
+// dropOverAge returns the drops for the messages that exceed a subscription's max-age at now. If the subscription dead-letters
+// expired messages, dropOverAge starts moving the messages instead, and leaves the messages in flight to their consumers, as a
+// TTL does.
 func (r *Limiter) dropOverAge(b *batch.Batch, cur *shard.Cursor, head shard.Position, now int64) []shard.Drop {
 	e := r.newEviction(b, cur, head, nil)
 	cutoff := r.ageCutoff(cur, now)
@@ -109,9 +110,10 @@ func (r *Limiter) dropOverAge(b *batch.Batch, cur *shard.Cursor, head shard.Posi
 	case !r.cfg.DeadLetters.MovesExpired(cur):
 		e.dropOlder(cutoff)
 	case !r.awaitsRouters(e):
-		// The batch drops nothing here. Each message leaves the backlog after its move, but later messages are delivered at once.
-		// So the message's age must be committed first: after a restart of all members, the group's time resumes at its last
-		// command, and the next leader would otherwise deliver the message out of order (G3).
+		// The batch drops nothing here. A message leaves the backlog only after its move, but later messages are delivered at
+		// once. So a move may start only when the message is too old by the committed time, Machine.Time. After a restart of all
+		// members, the Raft group's clock resumes from the last command, so the next leader could otherwise find the message
+		// unexpired, and deliver it out of order (G3).
 		mayMoveMore := true
 		e.takeUpTo(message.Target{StoredAfter: r.ageCutoff(cur, r.cfg.Machine.Time())}, func(x shard.Range) bool {
 			e.free.consume(x)
@@ -120,7 +122,7 @@ func (r *Limiter) dropOverAge(b *batch.Batch, cur *shard.Cursor, head shard.Posi
 		})
 		if mayMoveMore {
 			e.takeUpTo(message.Target{StoredAfter: cutoff}, func(shard.Range) bool {
-				b.NeedsClock = true // the next scan moves these messages
+				b.NeedsClock = true // commit the time, so that the next scan moves these messages
 				return false
 			})
 		}
@@ -128,14 +130,14 @@ func (r *Limiter) dropOverAge(b *batch.Batch, cur *shard.Cursor, head shard.Posi
 	return e.drops
 }
 
-// awaitsRouters reports whether the first free message may be with a router that has had too little time to reattach.
+// awaitsRouters reports whether the first free message may be held by a router that still has time to reattach.
 func (r *Limiter) awaitsRouters(e *eviction) bool {
 	first := e.free.front()
 	return first != nil && first.From <= e.inDoubt && r.expectsReports(e.inDoubt)
 }
 
-// dropExpired drops or moves free messages from the oldest on, up to the first one that has not expired. It returns when
-// that one expires, which may be shard.Never, or 0 if there is none.
+// dropExpired drops or dead-letters free messages, oldest first, and stops at the first message that has not expired. It returns
+// the expiry time of that message, which may be shard.Never, or 0 if no free message is left.
 func (r *Limiter) dropExpired(e *eviction, cur *shard.Cursor, now int64) int64 {
 	for range maxExpiryRanges {
 		if e.free.front() == nil {
@@ -155,7 +157,7 @@ func (r *Limiter) dropExpired(e *eviction, cur *shard.Cursor, now int64) int64 {
 			x.Through = prefix.Last.Seq
 			x.After = prefix.Last.After
 		case prefix.Next != 0:
-			return prefix.Next // the prefix is empty
+			return prefix.Next // the first message of x has not expired
 		}
 		if !r.cfg.DeadLetters.MovesExpired(cur) {
 			e.dropFront(model.CauseExpired, x)

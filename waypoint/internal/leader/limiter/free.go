@@ -8,23 +8,24 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// freeRanges lists the free messages of a backlog, oldest first: those that are not out, locked, settled or dropped by the
-// batch. It works them out on demand, because a backlog can have very many ranges and a limit usually needs the first.
+// freeRanges lists the free messages of a backlog, oldest first. A message is free unless it is out (see eviction), locked,
+// settled, or dropped by the batch. The ranges are computed on demand, because a backlog can have very many ranges and a limit
+// usually needs only the first.
 type freeRanges struct {
 	machine *shard.Machine
 	sub     uint64
 	core    *dispatch.Cursor // may be nil
-	taken   []shard.Range    // locked or dropped; sorted
+	taken   []shard.Range    // the ranges that are locked or dropped by the batch, sorted
 
-	list    []shard.Range  // worked out and not yet consumed; none is empty
-	at, end shard.Position // what is left to work out
+	list    []shard.Range  // computed and not yet consumed; no range is empty
+	at, end shard.Position // the part of the backlog that extend has yet to examine
 
-	// nextOut is the result of the last core.NextOut, which may have to walk over many waiting messages.
+	// nextOut caches the last result of core.NextOut, because that call may have to walk over many waiting messages.
 	nextOut      *dispatch.Entry
 	knowsNextOut bool
 }
 
-// front returns the first range, which the caller may shorten, or nil if there is none.
+// front returns the first free range, or nil if there is none. The caller may shorten the range.
 func (f *freeRanges) front() *shard.Range {
 	if len(f.list) == 0 && !f.extend() {
 		return nil
@@ -42,23 +43,23 @@ func (f *freeRanges) consume(x shard.Range) {
 	}
 }
 
-// all returns all ranges.
+// all computes and returns all remaining free ranges.
 func (f *freeRanges) all() []shard.Range {
 	for f.extend() {
 	}
 	return f.list
 }
 
-// extend appends a range to list, and returns false if there is none left.
+// extend appends the next free range to list. It returns false if there are no more free ranges.
 func (f *freeRanges) extend() bool {
-	// Up to the position of the scan, the core has an entry for each unsettled message.
+	// Up to core.Scanned, the core has an entry for each unsettled message.
 	if f.core != nil && f.at.Seq < f.core.Scanned().Seq {
 		if f.extendScanned() {
 			return true
 		}
 		f.at = f.core.Scanned()
 	}
-	// After it, the free messages are the ones between obstacles. Two obstacles may have no message between them.
+	// Beyond core.Scanned, the free messages lie between obstacles (ranges that are not free). Two obstacles may be adjacent.
 	for f.at.Totals.Messages < f.end.Totals.Messages {
 		free := shard.Range{From: f.at.Seq + 1, Through: f.end.Seq, Before: f.at.Totals, After: f.end.Totals}
 		f.at = f.end
@@ -78,13 +79,14 @@ func (f *freeRanges) extend() bool {
 // maxMergedWaiting bounds the waiting messages that extendScanned merges into one range.
 const maxMergedWaiting = 1024
 
-// extendScanned is extend for the part that dispatch has scanned. The free messages there are exactly the waiting ones.
+// extendScanned implements extend for the part of the backlog that dispatch has scanned. There, a message is free if the entry is
+// Waiting and the seq is not in taken.
 func (f *freeRanges) extendScanned() bool {
 	// merged has at most one element, because only adjacent messages are appended.
 	var merged []shard.Range
 	f.core.WaitingAfter(f.at.Seq, func(e *dispatch.Entry) bool {
 		if x, ok := batch.FirstEndingAfter(f.taken, e.Seq-1); ok && x.From <= e.Seq {
-			return true // locked or dropped; this leaves a hole, which ends the run at the next message
+			return true // locked or dropped; the hole ends merged at the next message
 		}
 		if len(merged) > 0 && (merged[0].After != e.Before || merged[0].Totals().Messages == maxMergedWaiting) {
 			return false
@@ -118,7 +120,8 @@ func (f *freeRanges) nextObstacle(seq uint64) (shard.Range, bool) {
 	return slices.MinFunc(candidates, batch.CompareRanges), true
 }
 
-// firstOutAfter returns the first message after seq that is out and not scanned, or nil. seq must not decrease between calls.
+// firstOutAfter returns the first message that is out and lies after both seq and core.Scanned, or nil. seq must not decrease
+// between calls.
 func (f *freeRanges) firstOutAfter(seq uint64) *dispatch.Entry {
 	hasPassed := f.nextOut != nil && f.nextOut.Seq <= seq
 	if f.core != nil && (!f.knowsNextOut || hasPassed) {

@@ -1,11 +1,13 @@
 // Package limiter chooses the messages that limits, expiry and operators drop, and suspends full subscriptions.
 //
-//   - The command that stores a message also drops what the message pushes over a size limit.
-//   - max-messages counts and drops only what waits (exempt.go).
-//   - Other limits drop messages in flight last, with their own cause. No limit drops a locked message.
-//   - A search that cannot read from disk selects nothing.
+//   - If a new message takes a backlog over a size limit, the command that stores the message also drops the excess.
+//   - max-messages counts and drops only the messages that wait for a consumer (exempt.go).
+//   - The other limits drop messages in flight last, with model.CauseInFlight. No limit drops a message that a transaction has
+//     locked.
+//   - If a disk read fails during a search, the search selects no messages.
 //
-// It sees dispatch only through Cursors and DeadLetters. All methods belong to the loop.
+// The limiter reaches dispatch only through the interfaces Cursors and DeadLetters. All methods must be called on the leader's
+// loop.
 package limiter
 
 import (
@@ -28,7 +30,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Config is what the limiter of one epoch needs. All fields are required.
+// Config holds the dependencies of the Limiter for one epoch of leadership. All fields are required.
 type Config struct {
 	Machine      *shard.Machine
 	Raft         clustertime.Clock
@@ -46,81 +48,85 @@ type Config struct {
 	LastValues   *lastvalue.Table
 }
 
-// Cursors is the side of the leader that sends messages. It knows which ones are out, and follows the limiter's changes.
+// Cursors is the limiter's interface to dispatch, which knows the messages in flight and must learn of the limiter's changes.
 type Cursors interface {
-	// View returns what dispatch knows of a backlog. It is valid until dispatch runs again.
+	// View returns the dispatch state of a backlog. The result is valid until dispatch runs again.
 	View(cur *shard.Cursor) View
-	// ExpiryChecked asks for a new expiry check at the next delivery, since the oldest free message then changes.
+	// ExpiryChecked requests another expiry check after the next delivery, because a delivery changes the oldest free message.
 	ExpiryChecked(sub uint64)
-	// BacklogChanged reports a change that has been applied.
+	// BacklogChanged reports what an applied batch has removed from a backlog.
 	BacklogChanged(sub uint64, change *batch.Change)
-	// Suspended reports that a backlog now ends at the seq end, and Resumed that it takes new messages again.
+	// Suspended reports that a backlog ends at the seq end. Resumed reports that the backlog accepts new messages again.
 	Suspended(sub, end uint64)
 	Resumed(sub uint64)
 }
 
-// View is what the leader knows of a backlog beyond the state machine. The limiter only reads it.
+// View is the leader's in-memory state of a backlog, which the state machine does not have. The limiter only reads it.
 type View struct {
 	Core    *dispatch.Cursor       // nil if the subscription has not been opened in this epoch
-	Recent  *message.Recent        // of its topic; may be nil
+	Recent  *message.Recent        // the cached messages of the subscription's feed; may be nil
 	Locked  map[uint64]shard.Range // by seq, the messages that transactions have locked
-	InDoubt uint64                 // a router that has not reattached may hold the messages up to this seq; 0 if none may
+	InDoubt uint64                 // a router that has not reattached may hold messages up to this seq; otherwise 0
 }
 
 // DeadLetters moves expired messages to a dead-letter address.
 type DeadLetters interface {
-	// MovesExpired reports whether a subscription dead-letters the messages that exceed their TTL or its max-age.
+	// MovesExpired reports whether a subscription dead-letters the messages that exceed a TTL or max-age.
 	MovesExpired(cur *shard.Cursor) bool
-	// MoveExpired starts moving the free messages in x. They stay in the backlog until they have been moved.
+	// MoveExpired starts moving the free messages in x. Each message stays in the backlog until its move is complete.
 	MoveExpired(cur *shard.Cursor, x shard.Range, cause model.Cause) error
-	// TooManyExpiring reports whether a scan has to leave further expired messages until others have been moved.
+	// TooManyExpiring reports whether so many moves are pending that a scan must not start more for this subscription.
 	TooManyExpiring(cur *shard.Cursor) bool
 }
 
 // Limiter enforces the subscriptions' limits and the messages' TTLs (G6).
 //
-// Size limits are enforced by the batch that stores the publishes, according to the subscription's overflow:
+// The batch that stores the publishes also enforces the size limits, according to the subscription's overflow mode:
 //
 //   - drop-oldest: the batch drops the oldest messages.
-//   - drop-newest and suspend: the batch suspends the cursor, whose backlog then ends at that position. Later messages
-//     count as dropped and cost nothing. drop-newest resumes at the low mark, and suspend when an operator says so.
+//   - drop-newest and suspend: the batch suspends the cursor, so that the backlog ends at that position. Later messages count as
+//     dropped and cost nothing. drop-newest resumes at the low mark (90% of the limit), and suspend at an operator's request.
 //   - reject: ingest refuses the publishes; see package pressure.
 //
-// A message that alone exceeds max-bytes causes no overflow. Ingest refuses it under reject, and otherwise makes it a
-// TargetedMessage, so that the subscription drops only that message.
+// For example, max-messages is 1,000, there are no consumers, and a batch adds 30 messages to a backlog of 990. drop-oldest drops
+// the 20 oldest messages. drop-newest takes the first 10 new messages, and then drops all messages until the backlog has fallen
+// to 900.
 //
-// Suspensions are in the state machine, so they survive a leader change.
+// A message that exceeds max-bytes by itself causes no overflow. Under reject, ingest refuses the message. In the other modes,
+// ingest makes it a TargetedMessage, so that the subscription drops only that message.
+//
+// Suspensions are recorded in the state machine, so they survive a leader change.
 type Limiter struct {
 	cfg Config
 
-	recheck    []uint64            // topics whose subscriptions may exceed their limits
-	suspended  map[uint64]uint64   // the topic of each suspended subscription
+	recheck    []uint64            // feeds whose subscriptions may exceed their limits
+	suspended  map[uint64]uint64   // maps each suspended subscription to its feed
 	resuming   []uint64            // subscriptions for the next batch to resume
 	mayResume  map[uint64]struct{} // see MaybeResume
 	nextExpiry time.Time           // the earliest time for the next expiry scan
 
-	exempted    map[uint64]struct{} // subscriptions that may be above max-messages by their exempt messages
-	exemptedDue bool                // the next batch checks them
+	exempted    map[uint64]struct{} // subscriptions that may exceed max-messages because of an exemption
+	exemptedDue bool                // the next batch must check the subscriptions in exempted
 
-	proposedResumes []shard.Cursor // as they were before the batch
+	proposedResumes []shard.Cursor // the previous state of the cursors that the batch resumes
 }
 
-// FeedAppend is what a batch appends to one topic.
+// FeedAppend describes the messages that a batch appends to one feed.
 type FeedAppend struct {
 	ID       uint64
-	Head     shard.Position // before the batch
+	Head     shard.Position // the feed's head before the batch
 	Added    shard.Totals
-	Messages []message.Message // projected positions, without payloads
+	Messages []message.Message // with the positions that the batch will assign; no payloads
 	Targeted []TargetedMessage
 }
 
-// TargetedMessage is a message for only some subscriptions: a requeued message, a dead letter or forwarded message that
-// must not return, or a message that is too large for some backlogs. The topic stores it like any other, and the same
-// batch drops it from the other subscriptions. Only the addressees in NoRoom report a gap.
+// TargetedMessage is a message that only some of a feed's subscriptions get: a requeued message, a dead letter or forwarded
+// message that must not return to its source, or a message that is too large for some backlogs. The feed stores the message as
+// usual, and the same batch drops the message from the other subscriptions. Only the addressees in NoRoom report a gap.
 type TargetedMessage struct {
-	Sub    uint64 // the only subscription that gets it; 0 for all but Except
+	Sub    uint64 // the only addressee; if 0, all subscriptions but Except are addressees
 	Except []uint64
-	NoRoom map[uint64]model.Cause // the subscriptions that lose it to a limit, if it is addressed to them
+	NoRoom map[uint64]model.Cause // An addressee that is in NoRoom drops the message because of a limit, with the given cause.
 	At     shard.Range
 }
 
@@ -129,7 +135,7 @@ func (m *TargetedMessage) IsFor(sub uint64) bool {
 	return m.isAddressedTo(sub) && m.NoRoom[sub] == 0
 }
 
-// isAddressedTo reports whether a subscription would get the message if it had room.
+// isAddressedTo reports whether a subscription is an addressee, which gets the message unless it is in NoRoom.
 func (m *TargetedMessage) isAddressedTo(sub uint64) bool {
 	if m.Sub != 0 {
 		return m.Sub == sub
@@ -137,7 +143,7 @@ func (m *TargetedMessage) isAddressedTo(sub uint64) bool {
 	return !slices.Contains(m.Except, sub)
 }
 
-// ForOthers returns the totals of the messages up to seq that are targeted at subscriptions other than sub.
+// ForOthers returns the totals of the targeted messages up to seq that sub does not get.
 func (a *FeedAppend) ForOthers(sub, seq uint64) (sum shard.Totals) {
 	for _, m := range a.Targeted {
 		if !m.IsFor(sub) && m.At.From <= seq {
@@ -147,10 +153,11 @@ func (a *FeedAppend) ForOthers(sub, seq uint64) (sum shard.Totals) {
 	return sum
 }
 
-// Near lists, by overflow, the subscriptions of a topic that a batch may take to a limit.
+// Near lists, by overflow mode, the subscriptions of a feed that may reach a limit in a batch.
 type Near struct{ DropOldest, Suspend, Reject []shard.Cursor }
 
-// New schedules a check of all topics, because the previous leader may have left limits exceeded.
+// New returns a Limiter, and schedules a check of all feeds, because the previous leader may have left backlogs above their
+// limits.
 func New(cfg Config) *Limiter {
 	r := &Limiter{cfg: cfg, suspended: map[uint64]uint64{}, mayResume: map[uint64]struct{}{}, exempted: map[uint64]struct{}{}}
 	for _, feed := range cfg.Machine.Feeds() {
@@ -165,10 +172,11 @@ func New(cfg Config) *Limiter {
 	return r
 }
 
-// LimitsChanged makes the next batch enforce a subscription's new limits, or resume it if they allow that.
+// LimitsChanged makes the next batch enforce a subscription's new limits, or resume the subscription if the new limits allow
+// that.
 func (r *Limiter) LimitsChanged(cur *shard.Cursor) {
 	if _, ok := r.suspended[cur.Sub]; ok {
-		r.suspended[cur.Sub] = cur.Feed // it may have been rebound
+		r.suspended[cur.Sub] = cur.Feed // a rebind may have changed the feed
 	}
 	r.recheck = append(r.recheck, cur.Feed)
 	r.MaybeResume(cur.Sub)
@@ -177,8 +185,8 @@ func (r *Limiter) LimitsChanged(cur *shard.Cursor) {
 // CursorDeleted forgets that a subscription is suspended.
 func (r *Limiter) CursorDeleted(sub uint64) { delete(r.suspended, sub) }
 
-// Tick has the topics of suspended subscriptions trimmed. Their new messages become unneeded without any outcome.
-// It also schedules a check of the exemptions.
+// Tick schedules a check of the exemptions. It also asks the Trimmer to watch the feeds of suspended subscriptions, because new
+// messages in those feeds become unneeded without any outcome that would trigger a trim.
 func (r *Limiter) Tick() {
 	r.exemptedDue = true
 	for _, feed := range r.suspended {
@@ -186,18 +194,19 @@ func (r *Limiter) Tick() {
 	}
 }
 
-// FindNearLimit returns the subscriptions that would reach a limit if the topic's totals grew to head. It does not
-// visit the others. It leaves out those that would lose messages while their keys load, which are checked afterwards.
+// FindNearLimit returns the subscriptions that would reach a limit if the feed's totals grew to head, without visiting any
+// others. Except with overflow reject, a subscription whose last-value keys are loading is omitted, and is checked after the
+// load.
 func (r *Limiter) FindNearLimit(feed uint64, head shard.Totals) (near Near) {
-	// One more message also finds the subscriptions that end exactly at the limit.
+	// Adding one empty message also finds the subscriptions whose backlog would be exactly at the limit.
 	subs := r.cfg.Machine.Overflowing(feed, head.Add(shard.Size(0)))
-	// The state machine still has these cursors as suspended, but they will store the messages of this batch.
+	// These cursors are still suspended in the state machine, but the batch resumes each cursor before storing the new messages.
 	for i := range r.proposedResumes {
 		if r.proposedResumes[i].Feed == feed {
 			subs = append(subs, r.proposedResumes[i].Sub)
 		}
 	}
-	near.DropOldest = make([]shard.Cursor, 0, len(subs)) // there may be thousands, usually all of this kind
+	near.DropOldest = make([]shard.Cursor, 0, len(subs)) // there may be thousands, usually all drop-oldest
 	for _, sub := range subs {
 		switch cur, ok := r.cfg.Machine.Cursor(sub); {
 		case !ok:
@@ -213,19 +222,19 @@ func (r *Limiter) FindNearLimit(feed uint64, head shard.Totals) (near Near) {
 	return near
 }
 
-// shrink returns the drops that bring a backlog down to its size limits. The backlog ends at end, and includes appended
-// if the batch appends messages.
+// shrink returns the drops that bring a backlog down to its size limits. The backlog ends at end, and includes appended, the
+// messages that the batch appends, if any.
 func (r *Limiter) shrink(
 	b *batch.Batch, cur *shard.Cursor, backlog shard.Totals, end shard.Position, appended []message.Message,
 ) (drops []shard.Drop) {
 	need := shard.Excess(cur.SizeLimits(), withoutExempt(backlog, r.grantExemption(b, cur)))
 	drop := (*eviction).dropOldest
 	if shard.SuspendsAtLimit(cur.Limits) {
-		// A publish would have suspended it in time, so its limits were lowered or an exemption has ended. These modes keep
-		// the oldest messages.
+		// A publish would have suspended the cursor before it exceeded a limit. So either the limits were lowered, or an
+		// exemption has ended. drop-newest and suspend keep the oldest messages.
 		drop = (*eviction).dropNewest
 	}
-	// Each limit gets its own pass, so that each drop has its true cause. The first pass also frees bytes.
+	// There is a separate pass for each limit, so that each drop has the true cause. The first pass also frees bytes.
 	if need.Messages > 0 {
 		e := r.newEviction(b, cur, end, appended)
 		if r.expectsReports(e.inDoubt) {
@@ -243,7 +252,8 @@ func (r *Limiter) shrink(
 	return drops
 }
 
-// CollectDrops adds the drops that no publish causes: for ended exemptions, for changed limits, and for age and expiry.
+// CollectDrops adds to the batch the drops that are not caused by a publish, but by an ended exemption, a changed limit, max-age
+// or a TTL.
 func (r *Limiter) CollectDrops(b *batch.Batch) {
 	r.recheckExempted(b)
 	r.recheckFeeds(b)
@@ -257,7 +267,7 @@ func (r *Limiter) recheckExempted(b *batch.Batch) {
 	}
 	r.exemptedDue = false
 	for _, sub := range slices.Sorted(maps.Keys(r.exempted)) {
-		delete(r.exempted, sub) // shrink adds it again if it still has an exemption
+		delete(r.exempted, sub) // shrink adds sub again if sub still has an exemption
 		cur, head, ok := r.cursorAndHead(sub)
 		if !ok || cur.Limits.Overflow == model.OverflowReject {
 			continue
@@ -268,25 +278,25 @@ func (r *Limiter) recheckExempted(b *batch.Batch) {
 	}
 }
 
-// restoreLimits drops what a backlog has beyond its size limits, when no publish is the cause.
+// restoreLimits drops the excess of a backlog that exceeds its size limits for a reason other than a publish.
 func (r *Limiter) restoreLimits(b *batch.Batch, cur *shard.Cursor, head shard.Position) {
 	if r.cfg.LastValues.IsLoading(cur.Sub) {
-		return // it is checked again when its keys are loaded
+		return // the backlog is checked again when the keys are loaded
 	}
 	drops := r.shrink(b, cur, b.Remaining(cur.Sub, cur.Backlog), head, nil)
 	b.Cmd.Drop = append(b.Cmd.Drop, drops...)
 	if len(drops) > 0 && cur.Limits.Overflow == model.OverflowSuspend && cur.SuspendCause == 0 {
-		// In this mode, no message may follow a loss until an operator has decided.
+		// With the overflow mode suspend, the backlog must not take any message after a drop until an operator resumes it.
 		b.Cmd.SuspendCursor = append(b.Cmd.SuspendCursor, shard.SuspendCursor{Sub: cur.Sub, Cause: model.CauseSuspended, At: head})
 	}
 }
 
-// recheckFeeds checks the scheduled topics. It visits each subscription at most once, however many have changed.
+// recheckFeeds checks the feeds in r.recheck. It visits each subscription at most once, even if a feed was scheduled many times.
 func (r *Limiter) recheckFeeds(b *batch.Batch) {
 	if len(r.recheck) == 0 {
 		return
 	}
-	suspended := map[uint64][]uint64{} // by topic
+	suspended := map[uint64][]uint64{} // subscriptions, by feed
 	for sub, feed := range r.suspended {
 		suspended[feed] = append(suspended[feed], sub)
 	}
@@ -297,8 +307,8 @@ func (r *Limiter) recheckFeeds(b *batch.Batch) {
 	r.recheck = r.recheck[:0]
 }
 
-// recheckFeed brings the backlogs of a topic down to their limits. It also makes the topic refuse if its next message
-// would be refused, because the previous leader may have failed before it persisted the alarm.
+// recheckFeed brings the backlogs of a feed down to their limits. If the feed's next message would be refused, recheckFeed also
+// makes the feed refuse publishes, because the previous leader may have failed before persisting the alarm.
 func (r *Limiter) recheckFeed(b *batch.Batch, id uint64, suspended []uint64) {
 	feed, ok := r.cfg.Machine.Feed(id)
 	if !ok {
@@ -312,7 +322,7 @@ func (r *Limiter) recheckFeed(b *batch.Batch, id uint64, suspended []uint64) {
 		}
 		r.cfg.Alarms.RaiseIfFull(&cur, &feed)
 		if cur.Limits.Overflow == model.OverflowReject {
-			r.cfg.Backpressure.LimitReached(sub) // it never drops what it has accepted
+			r.cfg.Backpressure.LimitReached(sub) // reject never drops an accepted message
 			continue
 		}
 		r.restoreLimits(b, &cur, feed.Head)
@@ -322,22 +332,23 @@ func (r *Limiter) recheckFeed(b *batch.Batch, id uint64, suspended []uint64) {
 // Resume schedules suspended subscriptions to resume, at an operator's request.
 func (r *Limiter) Resume(subs []uint64) { r.resuming = append(r.resuming, subs...) }
 
-// MaybeResume has the next batch check whether a suspended subscription can resume. Only between two commands do the state
-// machine and dispatch agree on what is in flight.
+// MaybeResume makes the next batch check whether a suspended subscription can resume. The check has to wait, because the state
+// machine and dispatch agree on the messages in flight only between two commands.
 func (r *Limiter) MaybeResume(sub uint64) {
 	if _, suspended := r.suspended[sub]; suspended {
 		r.mayResume[sub] = struct{}{}
 	}
 }
 
-// canResume reports whether a suspended subscription has fallen to the low mark, or its overflow has changed.
+// canResume reports whether a suspended subscription has fallen to the low mark, or has changed to an overflow mode that does not
+// suspend.
 func (r *Limiter) canResume(cur *shard.Cursor) bool {
 	if cur.Limits.Overflow == model.OverflowDropNewest {
-		// If it resumed just below the limit, the next few messages would suspend it again.
+		// Wait for the low mark. If the subscription resumed just below the limit, the next few messages would suspend it again.
 		counted, _ := r.Counted(cur)
 		return !shard.AboveLowMark(cur.SizeLimits(), counted)
 	}
-	return cur.Limits.Overflow != model.OverflowSuspend // only an operator resumes that
+	return cur.Limits.Overflow != model.OverflowSuspend // only an operator ends that suspension
 }
 
 // CollectResumes adds the scheduled resumptions to the batch.
@@ -355,13 +366,13 @@ func (r *Limiter) CollectResumes(b *batch.Batch) {
 		}
 		b.Cmd.ResumeCursor = append(b.Cmd.ResumeCursor, sub)
 		r.proposedResumes = append(r.proposedResumes, cur)
-		// The skipped messages were never part of the backlog, so later evictions must leave them out.
+		// The batch's evictions must exclude the messages that were dropped while suspended, which were never in the backlog.
 		b.Change(sub).Exclude(shard.Range{From: cur.End.Seq + 1, Through: head.Seq, Before: cur.End.Totals, After: head.Totals})
 	}
 	r.resuming = r.resuming[:0]
 }
 
-// cursorAndHead returns a subscription's cursor and the head of its topic.
+// cursorAndHead returns a subscription's cursor and the head of its feed.
 func (r *Limiter) cursorAndHead(sub uint64) (cur shard.Cursor, head shard.Position, ok bool) {
 	if cur, ok = r.cfg.Machine.Cursor(sub); !ok {
 		return cur, head, false
@@ -370,7 +381,7 @@ func (r *Limiter) cursorAndHead(sub uint64) (cur shard.Cursor, head shard.Positi
 	return cur, feed.Head, ok
 }
 
-// Applied passes the batch's suspensions, resumptions and backlog changes on to the other components.
+// Applied notifies the other components of the suspensions, resumptions and backlog changes of an applied batch.
 func (r *Limiter) Applied(b *batch.Batch) {
 	for i := range r.proposedResumes {
 		r.resumeApplied(&r.proposedResumes[i])
@@ -381,7 +392,7 @@ func (r *Limiter) Applied(b *batch.Batch) {
 	}
 	for sub, change := range b.Changes {
 		if change.Settled != (shard.Totals{}) {
-			// The backlog has shrunk, so messages may be unneeded now, and it may have reached the low mark.
+			// The backlog has shrunk, so the feed may have messages to trim, and the backlog may have reached the low mark.
 			if feed, ok := r.cfg.Machine.FeedOf(sub); ok {
 				r.cfg.Trimmer.Watch(feed)
 			}
@@ -424,8 +435,8 @@ func (r *Limiter) suspendApplied(sub uint64) {
 	r.MaybeResume(sub) // a large message can suspend a backlog that is below the low mark
 }
 
-// DropRequested returns the drops for a skip or a purge. They may include messages in flight, whose outcomes are then
-// acknowledged and ignored. missing reports that the request names one message and it is not in the backlog.
+// DropRequested returns the drops for an operator's skip or purge. The drops may include messages in flight, whose outcomes are
+// later acknowledged and ignored. missing is true if the request names a single message that is not in the backlog.
 func (r *Limiter) DropRequested(b *batch.Batch, cur *shard.Cursor, req *pb.DropMessagesRequest) (drops []shard.Drop, missing bool) {
 	feed, ok := r.cfg.Machine.Feed(cur.Feed)
 	if !ok {
@@ -444,12 +455,13 @@ func (r *Limiter) DropRequested(b *batch.Batch, cur *shard.Cursor, req *pb.DropM
 	return e.drops, missing
 }
 
-// FindMessage returns a message without its payload, unless it is not in the backlog, is locked, or is about to be settled.
+// FindMessage returns a message without its payload, or false if the message is not in the backlog, is locked, or is about to be
+// settled.
 func (r *Limiter) FindMessage(b *batch.Batch, cur *shard.Cursor, seq uint64) (message.Message, bool) {
 	return r.newEviction(b, cur, cur.End, nil).findForOperator(seq)
 }
 
-// DryRun returns what a subscription would drop at once if it had the given limits. It changes no backlog.
+// DryRun returns the drops that the given limits would immediately cause in a subscription, without changing the backlog.
 func (r *Limiter) DryRun(sub uint64, limits model.Limits) (drops []shard.Drop) {
 	cur, head, ok := r.cursorAndHead(sub)
 	if !ok {

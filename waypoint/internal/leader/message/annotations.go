@@ -9,14 +9,14 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// annotations are the message annotations that a subscriber has set with modified outcomes (AMQP 3.4.5). They are stored
-// per subscription and message, and are read together with the payload for a redelivery.
+// annotations are the message annotations that a subscriber has set with modified outcomes (AMQP 3.4.5). The annotations are
+// stored per subscription and message, and are read together with the payload for a redelivery.
 type annotations struct {
-	version uint32 // they are current while Machine.AnnotationVersion returns this
+	version uint32 // Encoded is current while Machine.AnnotationVersion returns this value
 	Encoded []byte // a modified outcome that has only message-annotations
 }
 
-// RejectionKey stores the error of a rejected outcome among the annotations, until it is copied into the dead letter.
+// RejectionKey is the annotation that holds the error of a rejected outcome, until the error is copied into the dead letter.
 const RejectionKey amqp.Symbol = "x-opt-posthouse-rejection"
 
 // copyOfKey is the annotation of a redelivered copy. Its value is the sequence number of the original.
@@ -33,8 +33,8 @@ func (m *Message) DeliveredAnnotations() (encoded []byte) {
 	return encoded
 }
 
-// MergeAnnotations applies the encoded annotations newer on top of older. If the result is larger than an outcome may
-// be, it returns newer alone.
+// MergeAnnotations merges two sets of encoded annotations. If both have a key, newer wins. If the result would exceed
+// rpc.MaxOutcomeBytes, MergeAnnotations returns only newer.
 func MergeAnnotations(older, newer []byte) []byte {
 	merged := DecodeAnnotations(older)
 	if merged == nil {
@@ -55,7 +55,7 @@ func EncodeAnnotations(values map[amqp.Symbol]any) []byte {
 	return amqp.AppendState(nil, amqp.Modified{MessageAnnotations: values})
 }
 
-// DecodeAnnotations returns the annotations of an encoded outcome, or nil if it has none or is malformed.
+// DecodeAnnotations returns the annotations of an encoded outcome, or nil if the outcome has none or is malformed.
 func DecodeAnnotations(encoded []byte) map[amqp.Symbol]any {
 	state, _, err := amqp.DecodeState(encoded)
 	if err != nil {

@@ -2,16 +2,16 @@ package message
 
 import "github.com/posthouse/posthouse/router/common/queue"
 
-// Cache bounds the recently stored messages of all topics together, and evicts the oldest first. It has payloads
-// only for topics with a link, so that a consumer that keeps up causes no disk reads. It has the positions for all
-// topics, so that a limit can find the messages to drop without reading.
+// Cache holds the recently stored messages of all feeds within one memory limit, and evicts the oldest message first. Payloads
+// are cached only for feeds that have a link, so that a consumer that keeps up causes no disk reads. Positions are cached for all
+// feeds, so that a limit can find the messages to drop without a disk read.
 type Cache struct {
 	limit int64
 	bytes int64
 	order queue.Ring[*Recent] // one entry per cached message, oldest first
 }
 
-// Recent is one topic's part of the Cache: all of its messages with a seq above base.
+// Recent is one feed's part of the Cache. Every message of the feed with a seq above base is in list.
 type Recent struct {
 	base uint64
 	list queue.Ring[Message]
@@ -20,22 +20,22 @@ type Recent struct {
 // NewCache returns an empty cache of limit bytes.
 func NewCache(limit int64) *Cache { return &Cache{limit: limit} }
 
-// NewRecent returns the empty part of a topic whose last message so far is at head.
+// NewRecent returns an empty Recent for a feed whose last message has the seq head.
 func NewRecent(head uint64) Recent { return Recent{base: head} }
 
-// Push adds the newest message of a topic.
+// Push adds the newest message of a feed, and evicts old messages while the cache exceeds its limit.
 func (c *Cache) Push(r *Recent, m Message) {
 	r.list.Push(m)
 	c.order.Push(r)
 	c.bytes += int64(len(m.Payload)+len(m.Address)) + Overhead
 	for c.bytes > c.limit && c.order.Len() > 0 {
-		// The oldest message of the cache is the first one of its topic, which may be another topic.
+		// The oldest message in the cache is the first message of some Recent, not necessarily of the caller's.
 		r := c.order.Pop()
 		old := r.list.Pop()
 		r.base = max(r.base, old.Seq)
 		c.bytes -= int64(len(old.Payload)+len(old.Address)) + Overhead
 		if r.list.Len() == 0 {
-			r.list = queue.Ring[Message]{} // the buffer would take nearly as much memory as a subscription
+			r.list = queue.Ring[Message]{} // free the ring's buffer, which is nearly as large as a subscription
 		}
 	}
 }
@@ -46,7 +46,7 @@ func (r *Recent) Invalidate(seq uint64) { r.base = max(r.base, seq) }
 // Covers reports whether all messages above seq are cached.
 func (r *Recent) Covers(seq uint64) bool { return seq >= r.base }
 
-// After returns the first cached message above seq, or nil. The pointer is valid until the next push.
+// After returns the first cached message above seq, or nil. The pointer is valid until the next Cache.Push.
 func (r *Recent) After(seq uint64) *Message {
 	return r.firstWhere(seq, func(*Message) bool { return true })
 }
@@ -62,7 +62,8 @@ func (r *Recent) At(seq uint64) *Message {
 	return nil
 }
 
-// firstWhere returns the first cached message above seq that satisfies f, or nil. f must be monotonic.
+// firstWhere returns the first cached message above seq that satisfies f, or nil. Once f is true, it must be true for all later
+// messages.
 func (r *Recent) firstWhere(seq uint64, f func(*Message) bool) *Message {
 	i := r.list.Search(func(m *Message) bool { return m.Seq > max(seq, r.base) && f(m) })
 	if i == r.list.Len() {
@@ -74,7 +75,7 @@ func (r *Recent) firstWhere(seq uint64, f func(*Message) bool) *Message {
 // Arena copies payloads into a few large allocations.
 type Arena struct {
 	chunk []byte
-	size  int // of all messages copied so far, with Overhead
+	size  int // bytes copied so far, plus Overhead for each message
 }
 
 // Chunks grow with the arena, so that a few small messages do not pin a large allocation.
@@ -91,6 +92,6 @@ func (a *Arena) Copy(b []byte) []byte {
 	start := len(a.chunk)
 	a.chunk = append(a.chunk, b...)
 	a.size += len(b) + Overhead
-	// The capacity is cut, so that an append to the copy cannot overwrite the next payload.
+	// Limit the capacity, so that an append to the copy cannot overwrite the next payload.
 	return a.chunk[start:len(a.chunk):len(a.chunk)]
 }

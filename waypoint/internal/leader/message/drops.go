@@ -9,8 +9,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Drops is a subscription's drop log at one moment. The leader erases kept messages some time after they have become too
-// old, so every read of them goes through Drops, which checks the time itself. It is safe to use off the loop.
+// Drops is a snapshot of a subscription's drop log. The leader erases recoverable messages only some time after they have become
+// too old, so every read of such messages must go through Drops, which checks the time limits itself. Drops is safe to use off
+// the loop.
 type Drops struct {
 	*shard.DropLog
 
@@ -18,11 +19,11 @@ type Drops struct {
 	cur      *shard.Cursor
 	filter   *pb.DropFilter
 	timeline *clustertime.Timeline
-	presumed *clustertime.Timeline // for TTLs, against which unconfirmed downtime counts as it does for a delivery
+	presumed *clustertime.Timeline // for TTLs, which count unconfirmed downtime just as a delivery does
 	now      int64
 }
 
-// NewDrops returns the present drop log of a cursor. filter may be nil.
+// NewDrops returns a snapshot of a cursor's drop log. filter may be nil.
 func NewDrops(m *shard.Machine, clock clustertime.Clock, cur *shard.Cursor, filter *pb.DropFilter) *Drops {
 	timeline := clock.Timeline()
 	return &Drops{
@@ -31,7 +32,7 @@ func NewDrops(m *shard.Machine, clock clustertime.Clock, cur *shard.Cursor, filt
 	}
 }
 
-// Selects reports whether the filter selects drops for a cause between two elapsed times.
+// Selects reports whether the filter selects drops with the given cause that happened between the elapsed times first and last.
 func (d *Drops) Selects(cause model.Cause, first, last int64) bool {
 	f := d.filter
 	if f == nil {
@@ -43,13 +44,13 @@ func (d *Drops) Selects(cause model.Cause, first, last int64) bool {
 	return hasCause && !tooEarly && !tooLate
 }
 
-// IsRetained reports whether a run is kept, and within keep-dropped.
+// IsRetained reports whether a drop extent is recoverable and younger than keep-dropped.
 func (d *Drops) IsRetained(extent *shard.DropExtent) bool {
 	l := &d.cur.Limits
 	return extent.State == shard.DropRecoverable && l.KeepsDropped() && d.timeline.Age(extent.Last, d.now) < l.KeepDropped().Milliseconds()
 }
 
-// IsReadable reports whether a message of a kept run is within its TTL and max-age.
+// IsReadable reports whether a message of a retained extent is within its TTL and the subscription's max-age.
 func (d *Drops) IsReadable(m *shard.Message) bool {
 	deadline := m.Expiry.Deadline(m.Time, d.presumed)
 	hasExpired := deadline != 0 && deadline <= d.now
@@ -58,8 +59,9 @@ func (d *Drops) IsReadable(m *shard.Message) bool {
 	return !hasExpired && !isOverAge
 }
 
-// ScanRecoverable calls fn for each selected message that can be recovered, from a seq on and without its payload. It stops when
-// fn returns false, or after a page's worth of records. next is the seq of the message at which it stopped, or 0 at the end.
+// ScanRecoverable calls fn for each recoverable message that the filter selects, starting at the seq from. The messages have no
+// payloads. The scan stops when fn returns false, or after one page of records (maxSearchBytes). next is the seq of the message
+// at which the scan stopped, or 0 if the scan is complete.
 func (d *Drops) ScanRecoverable(from uint64, fn func(*shard.Message, *shard.DropExtent) bool) (next uint64, err error) {
 	it, err := d.machine.Messages(d.cur.Feed, from)
 	if err != nil {

@@ -11,7 +11,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Target is a condition on a message that, once met, is met by all later messages of the topic. Zero fields always match.
+// Target is a search condition. Once a message reaches the target, all later messages of the feed do too, which allows a binary
+// search. A zero field matches every message.
 type Target struct {
 	Messages, Bytes uint64 // minimum running totals, including the message
 	StoredAfter     int64
@@ -24,7 +25,7 @@ func (t *Target) ReachedBy(m *Message) bool {
 		(t.StoredAfter == 0 || m.Time > t.StoredAfter) && m.Seq > t.SeqAbove
 }
 
-// Finder searches the messages of one topic: on disk, in the cache, and among those that the batch appends. It returns
+// Finder searches the messages of one feed: on disk, in the cache, and among the messages that the batch appends. It returns
 // positions, not payloads.
 type Finder struct {
 	Machine  *shard.Machine
@@ -37,9 +38,9 @@ type Finder struct {
 	Failed   bool // a read has failed, so "not found" is unreliable
 }
 
-// SearchCache holds the results of one batch's searches, so that many subscriptions at the same position read only once.
+// SearchCache holds the results of one batch's searches, so that subscriptions at the same position share one disk read.
 type SearchCache struct {
-	found    map[search]Message // seq 0 means that there is no such message
+	found    map[search]Message // a Message with Seq 0 means that the search found nothing
 	prefixes map[search]ExpiredPrefix
 }
 
@@ -48,7 +49,7 @@ type search struct {
 	target              Target
 }
 
-// Reset forgets the results, which an applied command may have changed.
+// Reset clears the cache, because an applied command may have changed the results.
 func (c *SearchCache) Reset() {
 	clear(c.found)
 	clear(c.prefixes)
@@ -56,8 +57,8 @@ func (c *SearchCache) Reset() {
 
 // First returns the first message in x that reaches t.
 func (f *Finder) First(x shard.Range, t Target) (Message, bool) {
-	// The sources are searched from the oldest to the newest. A failed read ends the search, because a match in a later
-	// source might not be the first.
+	// Search the disk, the cache and Appended, in that order, which is oldest first. A failed read ends the search, because a
+	// later match might not be the first.
 	if x.From <= f.Applied {
 		if m, ok := f.firstApplied(x.From, min(x.Through, f.Applied), &t); ok || f.Failed {
 			return m, ok
@@ -93,7 +94,7 @@ func (f *Finder) firstApplied(from, through uint64, t *Target) (Message, bool) {
 	return Message{}, false
 }
 
-// linearSteps is how many messages are scanned before bisecting, since the result is usually among the first.
+// linearSteps is how many messages firstOnDisk scans before it bisects, because the result is usually near the front.
 const linearSteps = 32
 
 func (f *Finder) firstOnDisk(from, through uint64, t *Target) (Message, bool) {
@@ -105,7 +106,7 @@ func (f *Finder) firstOnDisk(from, through uint64, t *Target) (Message, bool) {
 	if !ok && next != 0 {
 		found, ok = f.bisect(next, through, t)
 	}
-	// After a failed read, the cache would tell other finders that there is no such message.
+	// Do not cache the result of a failed read, because other Finders would conclude that there is no such message.
 	if !f.Failed {
 		if f.Cache.found == nil {
 			f.Cache.found = map[search]Message{}
@@ -115,11 +116,13 @@ func (f *Finder) firstOnDisk(from, through uint64, t *Target) (Message, bool) {
 	return found, ok
 }
 
-// bisect gallops from low, because the result is usually near the front, and then does a binary search.
+// bisect returns the first message from low through high that reaches t. The result is usually near low, so bisect first gallops,
+// in steps of 64, 128, 256 and so on, until a probe overshoots. A binary search then finds the message.
 func (f *Finder) bisect(low, high uint64, t *Target) (found Message, ok bool) {
 	step := uint64(2 * linearSteps)
 	galloping := true
-	// Invariant: no message below low reaches t. If any does, the first is found or lies between low and high.
+	// Invariant: no message below low reaches t. The first message that reaches t, if any, is either in found or between low and
+	// high.
 	for low <= high && !f.Failed {
 		probe := low + (high-low)/2
 		galloping = galloping && step < high-low
@@ -127,7 +130,7 @@ func (f *Finder) bisect(low, high uint64, t *Target) (found Message, ok bool) {
 			probe = low + step
 			step *= 2
 		}
-		// A topic does not have a message at every seq, so the probe reads the first one from there on.
+		// A feed does not have a message at every seq, so read the first message at or after probe.
 		m, exists, _ := f.scan(probe, high, 1, func(*Message) bool { return true })
 		switch {
 		case !exists:
@@ -145,8 +148,8 @@ func (f *Finder) bisect(low, high uint64, t *Target) (found Message, ok bool) {
 	return found, ok && !f.Failed
 }
 
-// scan reads up to n messages from disk and returns the first that matches. If it stops after n messages, next is the
-// seq at which to continue; at the end of the range it is 0.
+// scan reads up to n messages from disk and returns the first match. If there is no match, next is the seq at which to continue,
+// or 0 if the scan has reached the end of the range.
 func (f *Finder) scan(from, through uint64, n int, match func(*Message) bool) (found Message, ok bool, next uint64) {
 	it, err := f.Machine.Messages(f.Feed, from)
 	if err == nil {
@@ -175,15 +178,16 @@ func (f *Finder) scan(from, through uint64, n int, match func(*Message) bool) (f
 
 // ExpiredPrefix describes the expired messages at the start of a range. It is zero if the whole range has expired.
 type ExpiredPrefix struct {
-	Last Message // the last expired message; its seq is 0 if there is none
-	Next int64   // when to check the message after it; shard.Never if that one does not expire
+	Last Message // the last expired message; Last.Seq is 0 if there is none
+	Next int64   // when to check the message after Last; shard.Never if that message never expires
 }
 
-// MaxExpiryScan bounds the messages that one search for an ExpiredPrefix examines. The next check continues after them.
+// MaxExpiryScan bounds the messages that one search for an ExpiredPrefix examines. The next check continues from there.
 const MaxExpiryScan = 4096
 
-// ExpiredPrefix finds the expired messages at the start of x, which must be applied. Each message has its own TTL, so
-// unlike First it cannot bisect. now is by clock, and stopwatch measures the time that the search takes.
+// ExpiredPrefix finds the expired messages at the start of x, which must contain only applied messages. Unlike First, the search
+// cannot bisect, because TTLs differ among messages. now is a reading of clock, and stopwatch measures the duration of the
+// search.
 func (f *Finder) ExpiredPrefix(x shard.Range, now int64, clock clustertime.Clock, stopwatch func() time.Time) (prefix ExpiredPrefix) {
 	key := search{feed: f.Feed, from: x.From, through: x.Through}
 	if cached, ok := f.Cache.prefixes[key]; ok {

@@ -9,13 +9,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Longer delays and later delivery times are cut to these, which keeps deadlines from overflowing.
+// Delays and delivery times are capped at these values, so that deadlines cannot overflow.
 const (
 	maxDelay        = 100 * 365 * 24 * 3600 * 1000 // milliseconds
 	maxDeliveryTime = 3 * maxDelay                 // Unix milliseconds, in the year 2269
 )
 
-// Head are the fields of a message that its record repeats, so that dispatch and limits need not read its
+// Head holds the fields that are copied from a message's payload into its record, so that dispatch and limits need not read the
 // payload.
 type Head struct {
 	Expiry   shard.Expiry
@@ -25,7 +25,7 @@ type Head struct {
 	ValueKey model.Digest
 }
 
-// ParseHead extracts the Head of an encoded message that is published to address. It ignores values that are malformed.
+// ParseHead extracts the Head of an encoded message that is published to address. Malformed values are ignored.
 func ParseHead(address string, payload []byte, clock clustertime.Clock) Head {
 	var s amqp.Sections
 	if _, err := s.ScanHead(payload); err != nil {
@@ -51,16 +51,17 @@ func expiryOf(s *amqp.Sections, h amqp.Header) (expiry shard.Expiry) {
 	return expiry
 }
 
-// delayOf returns a message's delivery delay. A delivery time that has passed is no delay.
+// delayOf returns a message's delivery delay. A delivery time in the past is ignored.
 func delayOf(s *amqp.Sections, clock clustertime.Clock) shard.Delay {
-	d, _ := s.Delay() // the router has rejected an invalid one
+	d, _ := s.Delay() // the router has already rejected an invalid delay
 	if d.Until != 0 && d.Until > clustertime.WallNow(clock) {
 		return shard.Delay{Until: min(d.Until, maxDeliveryTime)}
 	}
 	return shard.Delay{Millis: min(d.Millis, maxDelay)}
 }
 
-// groupOf returns the hash of a message's group-id, or 0 if it is in no group. The hash is stored, so it must never change.
+// groupOf returns the hash of a message's group-id, or 0 if the message is in no group. The hash is stored, so the hash function
+// must never change.
 func groupOf(s *amqp.Sections) uint64 {
 	raw, _ := s.Property(amqp.PropertyGroupID)
 	id, _ := raw.Text()

@@ -31,8 +31,9 @@ func keyOf(s *amqp.Sections) (key amqp.Raw) {
 	return key
 }
 
-// hashKey returns the shard.StreamPublish.ValueKey of a message that is published to address. A null or empty key is none.
-// The hash is stored, so it must never change. It is cryptographic, because a collision would lose a message.
+// hashKey returns the shard.StreamPublish.ValueKey of a message that is published to address, or zero if the key is null or
+// empty. The hash is stored, so the hash function must never change. The function is cryptographic, because a collision would
+// lose a message.
 func hashKey(address string, encoded amqp.Raw) model.Digest {
 	if encoded.IsNull() {
 		return model.Digest{}
@@ -47,7 +48,7 @@ func hashKey(address string, encoded amqp.Raw) model.Digest {
 	return model.Digest(sum[:])
 }
 
-// keyBytes returns the form in which keys are compared. Clients encode the same text or integer in different ways.
+// keyBytes returns the canonical form of a key, because clients encode the same text or integer in different ways.
 func keyBytes(key amqp.Raw) []byte {
 	if text, ok := key.Text(); ok {
 		return text

@@ -1,10 +1,11 @@
-// Package message brings stored messages into the leader's memory. It is the only one that reads payloads from the state machine.
+// Package message loads stored messages into the leader's memory. No other package reads payloads from the state machine.
 //
-//   - The Read functions, ScanBacklog, Select and Chunk do disk I/O, and are safe to call off the loop. A message may be
-//     deleted at any time, so they omit it or return storage.ErrNotFound. Reader has goroutines to run them on.
-//   - Cache has the newest messages of all topics. A topic's part, Recent, has no holes. Both belong to the loop.
-//   - Finder searches a topic for a position, in the cache and on disk.
-//   - ParseHead extracts the fields of a payload that its record repeats.
+//   - The Read functions, ScanBacklog, Select and Chunk do disk I/O, and are safe to call off the loop, for example on a Reader.
+//     A message may be deleted at any time, and is then omitted or reported as storage.ErrNotFound.
+//   - Cache holds the newest messages of all feeds. Each feed's part, Recent, has no holes. Both types must be used only on the
+//     loop.
+//   - Finder searches a feed for a position, in the cache and on disk.
+//   - ParseHead extracts the fields that are copied from a payload into the message's record.
 package message
 
 import (
@@ -13,8 +14,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Message is a stored message in memory, with or without its payload. Before and After are the running totals of its
-// topic without and with the message, and Time is when it was stored, by the Raft group's clock.
+// Message is a stored message in memory, with or without its payload. Before and After are the feed's running totals without and
+// with the message. Time is when the message was stored, by the Raft group's clock.
 type Message struct {
 	Seq         uint64
 	Time        int64
@@ -26,11 +27,11 @@ type Message struct {
 	After       shard.Totals
 	Payload     []byte // nil if the payload is not in memory
 	Priority    shard.Priority
-	Shared      bool         // other topics store it too
-	Address     string       // where it was published; empty unless the topic has a pattern
-	TailSize    uint64       // the bytes of a large message that follow Payload; they are only on disk
+	Shared      bool         // other feeds store the message too
+	Address     string       // the address of the publish; empty unless the feed has a pattern
+	TailSize    uint64       // the bytes of a large message that follow Payload, which stay on disk
 	Annotations *annotations // set by the subscription that the message was read for; may be nil
-	Copy        *shard.Copy  // nil unless it is a redelivered copy
+	Copy        *shard.Copy  // nil unless the message is a redelivered copy
 }
 
 // Overhead is the approximate size of a message in memory, without its payload.
@@ -41,24 +42,24 @@ func (m *Message) Range() shard.Range {
 	return shard.Range{From: m.Seq, Through: m.Seq, Before: m.Before, After: m.After}
 }
 
-// Due returns the elapsed time from which the message may be delivered, or 0 if it was not delayed when it was stored.
-// The result is valid until the timeline changes; see shard.Delay.Due.
+// Due returns the elapsed time from which the message may be delivered, or 0 if the message was not delayed when stored. The
+// result is valid until the timeline changes; see shard.Delay.Due.
 func (m *Message) Due(timeline *clustertime.Timeline) int64 { return m.Delay.Due(m.Time, timeline) }
 
-// DeliveredAge returns the milliseconds that a router subtracts from the TTL in the payload. It is 0 only for a message
-// without an expiry.
+// DeliveredAge returns the milliseconds that a router subtracts from the TTL in the payload. The result is 0 only if the message
+// has no expiry.
 func (m *Message) DeliveredAge(clock clustertime.Clock) uint64 {
 	if m.Expiry == (shard.Expiry{}) {
 		return 0
 	}
 	age := uint64(max(clustertime.Age(clock, m.Time), 1))
 	if m.Copy != nil {
-		age += m.Copy.Age // it has the payload of the original
+		age += m.Copy.Age // a copy has the original's payload, including the TTL
 	}
 	return age
 }
 
-// Size returns the bytes that the message takes of a session's delivery window.
+// Size returns the bytes that the message counts toward a session's delivery window.
 func (m *Message) Size() int {
 	if m.Annotations == nil {
 		return len(m.Payload)
@@ -77,7 +78,7 @@ func (m *Message) AnnotationVersion() uint32 {
 // Memory returns the approximate bytes that the message takes in a buffer.
 func (m *Message) Memory() int64 { return int64(m.Size()) + Overhead }
 
-// WithoutPayload converts the record of a stored message. The result has neither payload nor annotations.
+// WithoutPayload converts the record of a stored message to a Message that has neither payload nor annotations.
 func WithoutPayload(m *shard.Message) Message {
 	return Message{Seq: m.Seq, Time: m.Time, Expiry: m.Expiry, Delay: m.Delay, Group: m.Group, Before: m.Before, After: m.After,
 		Priority: m.Priority, ValueKey: m.ValueKey, TailSize: m.TailSize, Shared: m.Shared, Address: m.Address, Copy: m.Copy}

@@ -16,8 +16,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// One read returns enough that the number of reads does not limit a replay, and little enough that many cursors can read
-// at the same time.
+// MaxRead (messages) and ChunkBytes bound one read. A read is large enough that the number of reads does not slow down a replay,
+// and small enough that many cursors can read at the same time.
 const (
 	MaxRead    = 1024
 	ChunkBytes = 256 << 10
@@ -46,8 +46,8 @@ func ReadTail(m *shard.Machine, feed, seq, offset uint64) (chunk []byte, last bo
 	return m.ReadTail(feed, seq, offset)
 }
 
-// ScanBacklog calls fn for each message of a backlog from a seq on, without its payload, until fn returns false. The
-// message is valid only during the call. atEnd reports that fn has seen the last message.
+// ScanBacklog calls fn for each message of a backlog, starting at the seq from, until fn returns false. The message has no
+// payload, and is valid only during the call. atEnd reports that the scan has reached the end of the backlog.
 func ScanBacklog(m *shard.Machine, sub, from uint64, fn func(*shard.Message) bool) (atEnd bool, err error) {
 	it, err := m.Pending(sub, from)
 	if err != nil {
@@ -62,7 +62,7 @@ func ScanBacklog(m *shard.Machine, sub, from uint64, fn func(*shard.Message) boo
 	return true, it.Close()
 }
 
-// ReadPending reads up to n messages of a backlog from a seq on, with their annotations, and stops early after
+// ReadPending reads up to n messages of a backlog with their annotations, starting at the seq from. It stops early after
 // ChunkBytes. atEnd reports that the backlog has no further messages.
 func ReadPending(m *shard.Machine, sub, from uint64, n int) (messages []Message, atEnd bool, err error) {
 	c := NewChunk(m, sub)
@@ -75,8 +75,8 @@ func ReadPending(m *shard.Machine, sub, from uint64, n int) (messages []Message,
 	return messages, atEnd, err
 }
 
-// ReadAt reads the messages at seqs, which must be sorted, with their annotations. After ChunkBytes it omits
-// all but the one at wanted. deleted lists the seqs that have no message.
+// ReadAt reads the messages at seqs, which must be sorted, with their annotations. After ChunkBytes, all further messages are
+// omitted, except the message at wanted. deleted lists the seqs that have no message.
 func ReadAt(m *shard.Machine, sub, feed uint64, seqs []uint64, wanted uint64) (messages []Message, deleted []uint64, err error) {
 	found, err := m.MessagesAt(feed, seqs)
 	if err != nil {
@@ -91,7 +91,7 @@ func ReadAt(m *shard.Machine, sub, feed uint64, seqs []uint64, wanted uint64) (m
 			deleted = append(deleted, seq)
 			continue
 		}
-		// A consumer waits for wanted, and would ask for the same read again without it.
+		// A consumer is waiting for wanted. If that message were omitted, the same read would be requested again.
 		if hasRoom || seq == wanted {
 			hasRoom = c.Add(&found[0])
 		}
@@ -106,12 +106,12 @@ type Chunk struct {
 	machine  *shard.Machine
 	reader   annotationReader
 	stored   []shard.Message
-	messages []Message // one for each of stored
-	size     int       // with Overhead
+	messages []Message // parallel to stored
+	size     int       // bytes, including Overhead for each message
 	err      error     // the first error from reading annotations
 }
 
-// chunks holds closed chunks, because their arrays are larger than the payloads of small messages.
+// chunks is a pool of closed Chunks. Reuse pays off because a Chunk's arrays are larger than the payloads of small messages.
 var chunks = sync.Pool{New: func() any { return new(Chunk) }}
 
 // NewChunk returns an empty chunk. The caller must close it.
@@ -128,7 +128,7 @@ func (c *Chunk) Close() {
 	chunks.Put(c)
 }
 
-// Add adds a message and reads its annotations. It reports whether the chunk takes more.
+// Add adds a message and reads its annotations. The result is false if the chunk is full or a read has failed.
 func (c *Chunk) Add(stored *shard.Message) bool {
 	msg := WithoutPayload(stored)
 	if c.err == nil {
@@ -143,7 +143,7 @@ func (c *Chunk) Add(stored *shard.Message) bool {
 // Len returns the number of messages that were added.
 func (c *Chunk) Len() int { return len(c.stored) }
 
-// Finish reads the payloads, and returns the messages that have not been deleted in the meantime. The caller owns them.
+// Finish reads the payloads, and returns the messages that have not been deleted in the meantime. The caller owns the result.
 func (c *Chunk) Finish() ([]Message, error) {
 	if c.err != nil {
 		return nil, c.err
@@ -191,17 +191,18 @@ func ReadOldest(m *shard.Machine, sub uint64) (Oldest, error) {
 type storedTail struct {
 	machine   *shard.Machine
 	feed, seq uint64
-	offset    uint64 // of the next chunk
+	offset    uint64 // the position of the next chunk in the tail
 	chunk     []byte // read from disk and not yet returned
-	last      bool   // chunk ends the message
+	last      bool   // chunk is the end of the message
 }
 
-// OpenTail returns a reader of the tail of a large message. It reads from disk only when it is read.
+// OpenTail returns a reader for the tail of a large message. The reader does no disk I/O until Read is called.
 func OpenTail(m *shard.Machine, feed, seq uint64) store.Tail {
 	return &storedTail{machine: m, feed: feed, seq: seq}
 }
 
-// Read fills b unless the message ends, because a short read would mean that more data is still to arrive.
+// Read fills b completely unless the message ends, because the caller takes a short read to mean that more data has yet to
+// arrive.
 func (t *storedTail) Read(b []byte) (n int, err error) {
 	for n < len(b) {
 		if len(t.chunk) == 0 {
@@ -226,7 +227,7 @@ func (t *storedTail) OnReadable(func()) {}
 // Close releases the buffered chunk.
 func (t *storedTail) Close() { t.chunk, t.last = nil, true }
 
-// ReadPrepared reads the publishes of a prepared part.
+// ReadPrepared reads the publishes of a prepared transaction part.
 func ReadPrepared(m *shard.Machine, p shard.PreparedPart) ([]rpc.PublishItem, error) {
 	payload, err := m.Transactions.ReadPayload(p)
 	if err != nil {
@@ -235,14 +236,14 @@ func ReadPrepared(m *shard.Machine, p shard.PreparedPart) ([]rpc.PublishItem, er
 	return rpc.DecodePublishes(payload)
 }
 
-// Select returns the messages, which are newest first, that match a selector. As on ingest, a malformed message
-// matches, and so does any message if the selector cannot be parsed.
+// Select returns the messages that match a selector. The input and the result are ordered newest first. As in ingest, a malformed
+// message matches, and every message matches if the selector cannot be parsed.
 func Select(m *shard.Machine, expression string, messages []shard.Message) ([]shard.Message, error) {
 	parsed, err := selector.Parse(expression)
 	if err != nil {
 		return messages, nil
 	}
-	// The payloads are read oldest first, in the order in which they were stored.
+	// The payloads are read oldest first, which is the order of storage.
 	slices.Reverse(messages)
 	messages, err = m.ReadPayloads(messages)
 	slices.Reverse(messages)

@@ -9,15 +9,16 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// ReaderGoroutines is the size of the pool for dispatch. It is more than one so that a slow read does not hold up all others.
+// ReaderGoroutines is the size of the Reader that dispatch uses. With more than one goroutine, a slow read does not block all
+// others.
 const ReaderGoroutines = 2
 
-// NoUser is the user of jobs that serve the whole shard. Their owners must queue only one at a time.
+// NoUser is the user for jobs that serve the whole shard. A component must queue only one such job at a time.
 const NoUser = ""
 
 // Reader is a pool of goroutines that read from disk, so that dispatch never blocks the loop.
 //
-// Users take turns, because each of a user's subscriptions and links may queue a job (G15).
+// The queue serves users round-robin, because one user can queue a job for each of many subscriptions and links (G15).
 type Reader struct {
 	machine *shard.Machine
 	hook    func(step string) // Config.TestHook
@@ -56,7 +57,7 @@ func (r *Reader) Busy() (oldest time.Duration) {
 	return oldest
 }
 
-// Close waits for the running jobs. The queued ones never run.
+// Close waits for the running jobs. Queued jobs are discarded.
 func (r *Reader) Close() {
 	r.mu.Lock()
 	r.closed = true

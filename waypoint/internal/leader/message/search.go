@@ -12,19 +12,19 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// A page of a search ends at any of these bounds, so that the leader does little work for a caller that has gone.
+// A page of a search ends at the first of these bounds, so that the leader wastes little work if the caller has disconnected.
 const (
 	maxSearchBytes = 16 << 20              // read from disk, with Overhead for each message
 	maxSearchWork  = 50 * time.Millisecond // see selector.Message.Work
-	// A caller that gets no answer within 5 s repeats its request. Even with a slow disk the page must end before that, or
-	// the searches would pile up.
+	// A caller retries if it gets no answer within 5 s. The page must end before that even on a slow disk, or the searches would
+	// pile up.
 	maxSearchTime = time.Second
 )
 
 // Search reads and selects the messages for one page of an operator's request. It is safe to use off the loop.
 type Search struct {
-	Searched uint64 // the messages that were tested against the selector or DroppedBy
-	Err      error  // of a read; it ends the page
+	Searched uint64 // how many messages were tested against the selector or DroppedBy
+	Err      error  // a read error, which ends the page
 
 	// DroppedBy, if set, selects only the dead letters of the subscription or queue with this name.
 	DroppedBy string
@@ -47,7 +47,7 @@ func NewSearch(m *shard.Machine, expression string) (s *Search, err error) {
 
 // Exhausted reports whether the page must end.
 func (s *Search) Exhausted() bool {
-	// A page that ended before its first record would be requested again forever.
+	// Always read at least one record, because otherwise the caller would request the same page forever.
 	isLate := s.read > 0 && time.Since(s.began) >= maxSearchTime
 	return s.Err != nil || s.read >= maxSearchBytes || s.work >= maxSearchWork || isLate
 }
@@ -55,8 +55,8 @@ func (s *Search) Exhausted() bool {
 // Skip counts a record whose payload is not read.
 func (s *Search) Skip() { s.read += Overhead }
 
-// Read sets the payload of m, and reports whether the message still exists and is selected. A selector selects no
-// malformed message.
+// Read loads the payload of m, and reports whether the message still exists and is selected. A malformed message never matches a
+// selector.
 func (s *Search) Read(m *shard.Message) bool {
 	payload, err := ReadPayload(s.machine, m)
 	if err != nil {

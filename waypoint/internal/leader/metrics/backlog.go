@@ -15,8 +15,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// backlogCollector exports the backlogs and stalls of the whole shard, and of the subscriptions that its selector
-// chooses, while this replica is the leader. Each scrape visits all cursors once, but only counts those that are caught up.
+// backlogCollector exports backlogs and stalls while this replica is the leader: as totals for the shard, and for each
+// subscription that seriesSelector chooses. A scrape visits every cursor once. A cursor that is caught up and gets no series is
+// merely counted, which saves copying the cursor's state.
 type backlogCollector struct {
 	machine  *shard.Machine
 	clock    clustertime.Clock
@@ -130,7 +131,7 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 			recoverable += u.DiskBytes
 		}
 		countWithoutSeries := func(sub uint64, hasAcked bool) bool {
-			// It gets series only if it is among the first.
+			// Only the first IdleSeries subscriptions get series when caught up.
 			if _, isDiagnosed := b.diagnosed(sub); isDiagnosed || len(all) < IdleSeries {
 				return false
 			}
@@ -142,7 +143,7 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 			return true
 		}
 		for cur := range b.machine.CursorsExcept(countWithoutSeries) {
-			cur.Gap.Ranges = nil // no metric needs them, and they can be as large as the rest of the cursor
+			cur.Gap.Ranges = nil // No metric needs the ranges, which can be as large as the rest of the cursor.
 			if cur.IsHistory() {
 				// The cursor holds a history and has no subscriber, so it does not count as a backlog.
 				retained = retained.Add(cur.Backlog)
@@ -203,8 +204,8 @@ func (b *backlogCollector) collectSubscription(ch chan<- prometheus.Metric, x *b
 	}
 }
 
-// stallsOf returns a subscription's stalls. If the inspector has not diagnosed it, they follow from the state machine
-// alone.
+// stallsOf returns a subscription's stalls. If the inspector has not diagnosed the subscription, the stalls are derived from the
+// state machine alone.
 func (b *backlogCollector) stallsOf(cur *shard.Cursor) []*pb.Stall {
 	if cur.Status.Removed {
 		return nil
@@ -212,16 +213,16 @@ func (b *backlogCollector) stallsOf(cur *shard.Cursor) []*pb.Stall {
 	if list, ok := b.diagnosed(cur.Sub); ok {
 		return list
 	}
-	// The inspector diagnoses every subscription that has messages in flight, or that is refusing publishes.
+	// The subscription has no messages in flight and is not refusing publishes, or else the inspector would have diagnosed it.
 	stalls := inspect.LimitStalls(b.machine, cur, b.clock, cur.Backlog, inspect.Admission{})
 	if b.metrics.hasLink(cur.Sub) {
-		// It was idle at the last diagnosis.
+		// The subscription has a link, but was idle at the last diagnosis.
 		return append(stalls, inspect.AttachedStalls(b.machine, cur, b.clock, 0)...)
 	}
 	return append(stalls, inspect.DetachedStalls(b.machine, cur, b.clock, 0)...)
 }
 
-// diagnosed returns the stalls that the inspector has last found, or false if it has left the subscription out.
+// diagnosed returns the stalls from the inspector's last diagnosis, or false if that diagnosis omitted the subscription.
 func (b *backlogCollector) diagnosed(sub uint64) (stalls []*pb.Stall, ok bool) {
 	if all := b.metrics.stalls.Load(); all != nil {
 		stalls, ok = (*all)[sub]

@@ -48,18 +48,18 @@ type Metrics struct {
 
 	attached, inFlight prometheus.Gauge // as of the last tick
 
-	stored, unmatched, refused, canceled, repeated, duplicate, deferred prometheus.Counter // the series of publishes
+	stored, unmatched, refused, canceled, repeated, duplicate, deferred prometheus.Counter // the series of the vector publishes
 }
 
 const metricPrefix = "posthouse_leader_"
 
-// Config is what the metrics of one replica need.
+// Config holds the dependencies of one replica's Metrics.
 type Config struct {
 	Shard      uint32
 	Machine    *shard.Machine
 	Raft       clustertime.Clock
 	Rates      *inspect.Rates
-	MaxSeries  int                   // bounds the non-empty backlogs that have series of their own; default: 1,000
+	MaxSeries  int                   // bounds the non-empty backlogs that get their own series; default: 1,000
 	DedupBound prometheus.Collector  // see boundgauge.New
 	Registerer prometheus.Registerer // if nil, the metrics are counted but not exported
 	Log        *slog.Logger
@@ -67,7 +67,7 @@ type Config struct {
 	IsDeadLetterAddress func(address string) bool
 }
 
-// New creates and registers the metrics. It logs those that it cannot register.
+// New creates and registers the metrics. A failed registration is only logged.
 func New(cfg Config) *Metrics {
 	m := &Metrics{registerer: cfg.Registerer, log: cfg.Log}
 	machine := cfg.Machine
@@ -115,7 +115,7 @@ func New(cfg Config) *Metrics {
 	m.Unindexed = counter("last_value_unindexed_total", "Messages whose last-value key was ignored because memory was low.")
 	m.DeadLetters = vec("dead_letters_total",
 		"Messages moved to a dead-letter address, by cause; `requeued` counts those moved back.", "cause")
-	// Prometheus cannot see the first increase of a series that did not exist before.
+	// Create the series in advance, because Prometheus cannot see the first increase of a series that did not exist before.
 	for cause := model.CauseMaxMessages; cause < model.NumCauses; cause++ {
 		switch cause {
 		case model.CausePartitioned, model.CauseElsewhere, model.CauseRecovered, model.CauseRestored,
@@ -188,10 +188,10 @@ func (m *Metrics) Update(links, inFlight int) {
 	m.inFlight.Set(float64(inFlight))
 }
 
-// SetStalls takes ownership of the stalls, by subscription, that a scrape cannot derive from the state machine.
+// SetStalls sets the stalls that a scrape cannot derive from the state machine, by subscription. It takes ownership of the map.
 func (m *Metrics) SetStalls(stalls map[uint64][]*pb.Stall) { m.stalls.Store(&stalls) }
 
-// OmittedBacklogs returns how many non-empty backlogs a scrape would leave out now. It visits all subscriptions.
+// OmittedBacklogs returns how many non-empty backlogs would get no series in a scrape. It visits all subscriptions.
 func (m *Metrics) OmittedBacklogs() int {
 	seen, waiting := 0, 0
 	for cur := range m.backlogs.machine.CursorsExcept(func(uint64, bool) bool { return seen >= IdleSeries }) {
@@ -216,7 +216,7 @@ func (m *Metrics) Published(p *shard.StreamPublish, s shard.PublishStatus) {
 	case s == shard.StatusDuplicate:
 		m.duplicate.Inc()
 	case s == shard.StatusNotice:
-		// It is not a message.
+		// A notice is not a message, so it is not counted.
 	case s == shard.StatusRefused && p.Decision == shard.DecisionVoid:
 		m.canceled.Inc()
 	case s == shard.StatusRefused && model.Reason(p.Refusal.GetReason()) == model.ReasonDeferred:
@@ -224,7 +224,8 @@ func (m *Metrics) Published(p *shard.StreamPublish, s shard.PublishStatus) {
 	case s == shard.StatusRefused:
 		m.refused.Inc()
 	default:
-		// The state machine ignored the publish: its number was used or skips ahead, or its stream does not exist.
+		// The state machine ignored the publish, because the stream number was already used or skips ahead, or the stream does
+		// not exist.
 		m.repeated.Inc()
 	}
 }
@@ -246,7 +247,7 @@ func (m *Metrics) Delivered(redelivered bool) {
 	}
 }
 
-// Accepted records the milliseconds from sending a message until its consumer accepted it.
+// Accepted records the milliseconds from sending a message until the consumer accepted the message.
 func (m *Metrics) Accepted(millis int64) {
 	m.ackSeconds.Observe(float64(max(millis, 0)) / 1000) // the wall clock may have been set back
 }
@@ -256,7 +257,7 @@ func (m *Metrics) BatchApplied(elapsed time.Duration) {
 	m.batchSeconds.Observe(elapsed.Seconds())
 }
 
-// SetLinked records whether a subscription has a link. A scrape needs that for those which SetStalls has left out.
+// SetLinked records whether a subscription has a link. A scrape needs this for the subscriptions that SetStalls omits.
 func (m *Metrics) SetLinked(sub uint64, isLinked bool) {
 	if isLinked {
 		m.linked.Store(sub, nil)

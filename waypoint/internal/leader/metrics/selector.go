@@ -13,18 +13,26 @@ import (
 )
 
 const (
-	// IdleSeries is how many of a shard's subscriptions have series whatever their state. They are those created first.
+	// IdleSeries is how many of a shard's subscriptions have their own series even when idle. The oldest subscriptions are
+	// chosen.
 	IdleSeries = 100
 	// defaultMaxSeries is the default of Config.MaxSeries.
 	defaultMaxSeries = 1000
-	// recentLimitDrop is how long an empty backlog keeps its series after a loss. It outlasts the window of the alert.
+	// recentLimitDrop is how long an empty backlog keeps its series after a limit drop. The period outlasts the alert's time
+	// window.
 	recentLimitDrop = time.Hour
 )
 
-// seriesSelector chooses the subscriptions that have their own series: the first IdleSeries; every other non-empty backlog up
-// to a bound, the fullest first; and as many that have lost messages recently. It is safe for concurrent use.
+// seriesSelector bounds the number of series, by choosing the subscriptions that get their own:
 //
-// The time of a subscription's oldest message is only on disk. It is not read again while the cursor's floor stays the same.
+//   - the first IdleSeries subscriptions;
+//   - up to maxSeries other non-empty backlogs, fullest first;
+//   - up to maxSeries subscriptions with recent limit drops.
+//
+// By default, that is at most 100 + 1,000 + 1,000 subscriptions per shard.
+//
+// The time of a subscription's oldest message is only on disk, so seriesSelector caches the time until the cursor's floor moves.
+// seriesSelector is safe for concurrent use.
 type seriesSelector struct {
 	machine   *shard.Machine
 	clock     clustertime.Clock
@@ -37,10 +45,11 @@ type seriesSelector struct {
 
 // observation is what a scrape has learned about a subscription.
 type observation struct {
-	seeks, floor  uint64 // of the cursor
-	oldest        int64  // elapsed time at which the oldest message was stored; 0 if there is none, or it was not read
-	limitDrops    uint64 // messages dropped by limits
-	lastLimitDrop int64  // Unix milliseconds of the scrape that saw lost grow, or else of the first loss; 0 if none
+	seeks, floor uint64 // Cursor.Seeks and Cursor.Floor.Seq
+	oldest       int64  // elapsed time at which the oldest message was stored; 0 if none or not read
+	limitDrops   uint64 // messages dropped by limits
+	// Unix milliseconds of the scrape that saw limitDrops grow, or else of the first limit drop. It is 0 if there was none.
+	lastLimitDrop int64
 }
 
 // backlog is the data of one subscription in a scrape.
@@ -48,15 +57,15 @@ type backlog struct {
 	shard.Cursor
 	observation
 	pinnedBytes uint64
-	isWorkQueue bool          // it is a queue, but not a dead-letter queue
+	isWorkQueue bool          // a queue that is not a dead-letter queue
 	oldestAge   time.Duration // valid if hasAge is set
 	hasAge      bool
 	approaching bool          // the backlog is approaching a limit
 	timeToLimit time.Duration // valid if approaching is set
 }
 
-// choose returns the subscriptions that get series, with all their fields set, and the number of non-empty backlogs
-// beyond the bound. all is sorted by subscription ID, and needs only Cursor and pinned.
+// choose returns the subscriptions that get series, with all their fields set, and the number of non-empty backlogs beyond
+// maxSeries. The slice all must be sorted by subscription ID, and its elements need only Cursor and pinnedBytes.
 func (s *seriesSelector) choose(all []backlog) (chosen []*backlog, omitted int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -93,7 +102,7 @@ func (s *seriesSelector) choose(all []backlog) (chosen []*backlog, omitted int) 
 	return chosen, max(len(waiting)-s.maxSeries, 0)
 }
 
-// observe sets b's observation from its cursor and the previous scrape, without reading storage.
+// observe sets b.observation from b.Cursor and the previous scrape, without reading storage.
 func (s *seriesSelector) observe(b *backlog) {
 	b.observation = observation{seeks: b.Seeks, floor: b.Floor.Seq, limitDrops: inspect.LimitDrops(&b.Cursor).Messages}
 	if b.LimitDropsSince != 0 {
@@ -112,7 +121,7 @@ func (s *seriesSelector) observe(b *backlog) {
 	}
 }
 
-// readAge sets the age of b's oldest message, and the time to its next limit. After a failed read, neither is exported.
+// readAge sets b.oldestAge and b.timeToLimit. If the read fails, neither metric is exported.
 func (s *seriesSelector) readAge(b *backlog) {
 	if b.oldest == 0 && b.Backlog.Messages > 0 {
 		old, err := message.ReadOldest(s.machine, b.Sub)

@@ -14,15 +14,15 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// MaxRequeueScan bounds the messages that one request examines, since few of millions may match.
+// MaxRequeueScan bounds the messages that one request examines, because a queue may have millions of messages and few matches.
 const MaxRequeueScan = 10_000
 
-// FindRequeueable scans the dead-letter queue req.Sub. If req.Subscription is set, only the dead letters from the
-// subscription of that name match, and likewise for req.Selector. With req.CheckOrigins, the operator may move only those
-// whose original address matches a pattern in req.Origins.
+// FindRequeueable scans the dead-letter queue req.Sub for messages to requeue. If req.Subscription is set, only dead letters from
+// the subscription with that name match. If req.Selector is set, only messages that satisfy the selector match. With
+// req.CheckOrigins, the operator may move a dead letter only if its original address matches a pattern in req.Origins.
 //
-// Each match is either in messages, without its payload, or in denied if the operator may not move it. next is the seq
-// at which the next request should continue, or 0 if the scan is complete.
+// Each match is returned in messages, without its payload, or in denied if the operator may not move it. next is the seq at which
+// the next request should continue, or 0 if the scan is complete.
 func FindRequeueable(ctx context.Context, m *shard.Machine, req *pb.RequeueRequest) (
 	messages []message.Message, denied []*pb.RequeueFailure, next uint64, err error) {
 	limit := int(min(max(req.Count, 1), rpc.MaxPeekMessages))
@@ -44,12 +44,12 @@ func FindRequeueable(ctx context.Context, m *shard.Machine, req *pb.RequeueReque
 		scanned++
 		if needsPayload {
 			if !search.Read(stored) {
-				// It is not selected, or was deleted during the scan.
+				// The message is not selected, was deleted during the scan, or could not be read.
 				return search.Err == nil
 			}
 			origin, err := deadletter.Read(stored.Payload)
 			permitted := func(pattern string) bool { return model.Match(pattern, origin.Address) }
-			if req.CheckOrigins && err == nil && !slices.ContainsFunc(req.Origins, permitted) { // a move fails if err is set
+			if req.CheckOrigins && err == nil && !slices.ContainsFunc(req.Origins, permitted) { // if err is set, the move fails anyway
 				denied = append(denied, &pb.RequeueFailure{Seq: stored.Seq, Denied: true,
 					Error: fmt.Sprintf("requeuing it requires the send permission on %q", origin.Address)})
 				return true

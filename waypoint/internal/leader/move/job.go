@@ -20,19 +20,19 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// maxMoveBytes bounds the messages that a job has in memory, plus one message.
+// maxMoveBytes bounds the payloads that a Job holds in memory. The last message may exceed the bound.
 const maxMoveBytes = 1 << 20
 
-// Job moves some messages of one subscription. It runs off the loop, because it reads from disk and waits for other
+// Job moves some messages of one subscription. A Job runs off the loop, because a move reads from disk and waits for other
 // shards.
 type Job struct {
 	Machine *shard.Machine
 	Shard   uint32
 	Cursor  shard.Cursor
-	Seeks   uint64 // the generation in which the moves began
+	Seeks   uint64 // the cursor's number of seeks when the moves began
 	Now     int64  // Unix milliseconds
 	Moves   []Item
-	Denied  int // a result: how many of Moves are discarded because of ErrDenied
+	Denied  int // set by Run: how many of Moves were discarded because of ErrDenied
 }
 
 // Item is one message of a Job.
@@ -41,7 +41,7 @@ type Item struct {
 	Cause     model.Cause
 	To        string // only for a requeue; "" means the subscription that the dead letter came from
 	Discarded bool   // the message has no Destination, and is dropped without being published
-	Err       error  // the result
+	Err       error  // set by Run: the result of the move
 }
 
 // Run publishes the messages and sets their results.
@@ -60,7 +60,8 @@ func (j *Job) Run(ctx context.Context, mover Mover) {
 	for i := range j.Moves {
 		m := &j.Moves[i]
 		msg, err := j.build(m, mover)
-		// A message that is missing but unsettled has moved to another topic with its subscription. The next attempt finds it.
+		// If a message is missing but not settled, a rebind has moved the subscription to another feed. The retry finds the
+		// message there.
 		wasDropped := errors.Is(err, storage.ErrNotFound) && j.Machine.IsSettled(j.Cursor.Sub, m.Seq)
 		if m.Discarded || wasDropped {
 			continue
@@ -90,7 +91,8 @@ func (j *Job) build(m *Item, mover Mover) (Message, error) {
 	address := j.Cursor.AddressOf(stored.Address)
 	to := m.To
 	if m.Cause != model.CauseRequeued {
-		// Each attempt decides again, so a revocation also stops pending moves, and those that a new leader repeats.
+		// Every attempt checks the destination again, so that revoking a permission also stops pending moves, including the moves
+		// that a new leader repeats.
 		to, err = Destination(mover, &j.Cursor, address, m.Cause)
 		if errors.Is(err, ErrDenied) {
 			j.Denied++
@@ -98,12 +100,12 @@ func (j *Job) build(m *Item, mover Mover) (Message, error) {
 			return Message{}, err
 		}
 		if to == "" {
-			m.Discarded = true // it is denied, or the policy has changed or differs among the addresses of a pattern
+			m.Discarded = true // The move is denied, or the policy has changed or differs among the addresses of a pattern.
 			return Message{}, nil
 		}
 	}
 	user := rpc.MovedFor + j.Cursor.Payer
-	// The key depends only on replicated state, so a new leader that repeats the move uses the same one.
+	// The deduplication key depends only on replicated state, so a new leader that repeats the move uses the same key.
 	out := Message{Address: to, User: user, Key: model.DedupKey{
 		Producer: digest(user, uint64(j.Shard)), ID: digest("message", j.Cursor.Sub, j.Seeks, m.Seq), Window: moveDedupWindow,
 	}}
@@ -119,8 +121,8 @@ func (j *Job) build(m *Item, mover Mover) (Message, error) {
 		origin, head, body, err = deadletter.Unwrap(nil, stored.Payload, time.UnixMilli(j.Now))
 		switch {
 		case m.To == "":
-			// The message returns to the subscription that dropped it. The address's other subscriptions have had their
-			// copies.
+			// The message returns only to the subscription that dropped it, because the address's other subscriptions already got
+			// the original.
 			out.Address = origin.Address
 			out.TargetSub = origin.ID
 		case errors.Is(err, deadletter.ErrNotDeadLetter):
@@ -134,7 +136,7 @@ func (j *Job) build(m *Item, mover Mover) (Message, error) {
 			return out, err
 		}
 	} else if head, body, err = j.wrap(m, address, stored.Payload); err != nil {
-		head, body = nil, stored.Payload // a dead letter without the annotation is better than none
+		head, body = nil, stored.Payload // better to move the dead letter without the annotation than not at all
 	}
 	out.Payload = append(head, body...)
 	return out, nil
@@ -166,22 +168,22 @@ func (j *Job) wrap(m *Item, address string, payload []byte) (head, body []byte, 
 	head, body, err = deadletter.Wrap(nil, payload, changes, origin)
 	switch {
 	case err != nil && encoded != nil:
-		// The publisher has duplicated a key that the subscriber changes.
+		// The payload has a duplicate of a key that the subscriber changes. Omit the subscriber's annotations.
 		return deadletter.Wrap(nil, payload, nil, origin)
 	case len(head)+len(body) > maxAnnotatedBytes:
-		// A subscriber's annotations survive a requeue, so they have added up over several rounds.
+		// A subscriber's annotations survive a requeue, and so can accumulate over several rounds. Omit the new annotations.
 		return deadletter.Wrap(nil, payload, nil, origin)
 	}
 	return head, body, err
 }
 
-// maxAnnotatedBytes is the size up to which a dead letter's head takes its subscriber's annotations. The remainder of
-// rpc.MaxMovedBytes is for the origin: an address, two names, and an error from an outcome of at most
+// maxAnnotatedBytes is the maximum size of a dead letter's head that includes the subscriber's annotations. The rest of
+// rpc.MaxMovedBytes is reserved for the origin: an address, two names, and an error from an outcome of at most
 // rpc.MaxOutcomeBytes.
 const maxAnnotatedBytes = rpc.MaxMovedBytes - 32<<10
 
-// moveDedupWindow is how long the destination remembers a moved message. It has to last until the source has committed
-// the drop, and the source may have no quorum for a while or many other messages to move first.
+// moveDedupWindow is how long the destination shard remembers a moved message. The window must last until the source shard has
+// committed the drop, which can take long if the source has no quorum, or has many other messages to move first.
 var moveDedupWindow = model.DedupWindow{Millis: uint64((30 * 24 * time.Hour).Milliseconds()), Messages: model.DefaultDedupWindow.Messages}
 
 func digest(label string, numbers ...uint64) (d model.Digest) {

@@ -1,7 +1,7 @@
-// Package move publishes the messages of a backlog to another address: dead letters, and those that an operator requeues.
+// Package move publishes messages from a backlog to another address: dead letters, and messages that an operator requeues.
 //
-// It runs off the loop, and changes nothing in the backlog. Repeating a move is harmless, because the message's deduplication
-// key depends only on replicated state. The leader decides what is moved, and drops it afterwards.
+// A move runs off the loop, and does not change the backlog: the leader chooses each message, and drops the message after the
+// move. A move is idempotent, because the message's deduplication key depends only on replicated state.
 package move
 
 import (
@@ -15,13 +15,14 @@ import (
 
 // Mover publishes messages to other addresses on a Leader's behalf.
 type Mover interface {
-	// DeadLetterAddress returns where a subscription on address sends the messages that it drops for cause, or "" if it
-	// discards them. model.DeadLetterQueue turns the result into the address of a queue. It must not block.
+	// DeadLetterAddress returns the dead-letter address for the messages that a subscription on address drops for cause, or "" if
+	// such messages are discarded. model.DeadLetterQueue turns the result into the address of a queue. DeadLetterAddress must not
+	// block.
 	DeadLetterAddress(address string, cause model.Cause) string
 	// IsDeadLetterAddress reports whether the policy sends dead letters to address. It must not block.
 	IsDeadLetterAddress(address string) bool
-	// CheckDeadLetter returns ErrDenied if a subscription must not move a message of address to the dead-letter
-	// address to. Any other error means that this cannot be decided yet. It must not block.
+	// CheckDeadLetter returns ErrDenied if the subscription cur must not move a message from address to the dead-letter address
+	// to. Any other error means that the check cannot be made yet. CheckDeadLetter must not block.
 	CheckDeadLetter(cur *shard.Cursor, address, to string, cause model.Cause) error
 	// Move publishes messages in order and returns one error for each, which is nil if the message was stored. It may
 	// block until ctx is done.
@@ -31,8 +32,8 @@ type Mover interface {
 // ErrDenied means that a dead letter would give a user a message that the user may not receive (G13).
 var ErrDenied = errors.New("the user may not receive from the message's address")
 
-// Destination returns the dead-letter queue for a message of address that a subscription drops for cause. It returns ""
-// if there is none, or with an error of Mover.CheckDeadLetter.
+// Destination returns the dead-letter queue for a message of address that a subscription drops for cause, or "" if there is none.
+// If Mover.CheckDeadLetter fails, Destination returns "" and that error.
 func Destination(mover Mover, cur *shard.Cursor, address string, cause model.Cause) (string, error) {
 	owner, source := cur.RuleKey(address)
 	to := mover.DeadLetterAddress(source, cause)

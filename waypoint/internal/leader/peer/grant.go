@@ -10,10 +10,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// A router that is not a cluster member is limited by its grant. The leader checks each of its publishes and links. When
-// the users or grants change, the waypoint resets the router's session, so that its links are checked again.
+// A router that is not a cluster member is restricted by its grant, so the leader checks each publish and link of such a router.
+// When the users or grants change, the waypoint resets the router's session, so that the links are checked again.
 
-// MayPublish reports whether the router may publish to the address, and with the user-id in payload, which may be nil.
+// MayPublish reports whether the router may publish to address, and may use the user-id in payload. payload may be nil.
 func (s *Session) MayPublish(address string, payload []byte) bool {
 	if !s.restricted {
 		return true
@@ -22,7 +22,7 @@ func (s *Session) MayPublish(address string, payload []byte) bool {
 	return s.denied(cmp.Or(p.Check(auth.Send, address), p.CheckMessage(payload))) == nil
 }
 
-// Payer returns the user to charge for what the router publishes in the name of user.
+// Payer returns the user who is charged when the router publishes on behalf of user.
 func (s *Session) Payer(user string) string {
 	if !s.restricted {
 		return strings.TrimPrefix(user, rpc.MovedFor)
@@ -30,7 +30,7 @@ func (s *Session) Payer(user string) string {
 	return s.table.cfg.Guard.Grant(s.Router).Payer(user)
 }
 
-// errLinkDenied does not name the subscription's owner or address, which the router may not know.
+// errLinkDenied omits the subscription's owner and address, which must not be revealed to the router.
 var errLinkDenied = errors.New("the subscription's owner or address is not granted to this router; see `posthouse router ls`")
 
 // CheckAttach returns an error if the subscription exists and the router may not receive from it.
@@ -57,7 +57,7 @@ func (s *Session) CheckAttach(sub uint64) error {
 	return s.denied(p.CheckBacklog(cur.StoredAddresses))
 }
 
-// denied counts err if it is not nil, records at most one per second in the audit log, and returns it.
+// denied returns err. A non-nil err is counted as a denial, and is written to the audit log at most once per second and session.
 func (s *Session) denied(err error) error {
 	guard := s.table.cfg.Guard
 	actor := auth.Actor{Via: auth.ViaRouter, Router: s.Router}

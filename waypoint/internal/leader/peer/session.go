@@ -1,7 +1,7 @@
-// Package peer has the leader's sessions with routers, and checks what those routers may do.
+// Package peer manages the leader's sessions with routers, and checks the routers' permissions.
 //
 // A router has at most one open session. Sending to a closed session does nothing, so callers need not check. Messages are
-// buffered until Table.Flush. All methods belong to the loop, unless their comments say otherwise.
+// buffered until Table.Flush. All methods must be called on the leader's loop, unless their comments say otherwise.
 package peer
 
 import (
@@ -35,31 +35,31 @@ type RouterID struct {
 type Session struct {
 	RouterID
 	Welcomed   bool // SendWelcome has been called; read-only
-	Reattached bool // the router has reattached all of its links; the caller sets it
+	Reattached bool // the router has reattached all of its links; set by the caller
 	Closed     bool // read-only
 
 	conn       Conn
 	table      *Table
 	onClose    func()
 	restricted bool      // the router is limited by a grant
-	lastDenial time.Time // of the last audit record
-	unflushed  bool      // in Table.unflushed
+	lastDenial time.Time // when the last denial was written to the audit log
+	unflushed  bool      // the session is in Table.unflushed
 }
 
-// Config is what the sessions of one epoch need. All fields are required.
+// Config holds the dependencies of the Table for one epoch of leadership. All fields are required.
 type Config struct {
-	Term    uint64 // of this leader
+	Term    uint64 // this leader's Raft term
 	Guard   *auth.Guard
 	Machine *shard.Machine
 	Log     *slog.Logger
 }
 
-// Table holds the open sessions. A router has at most one, and a newer session replaces an older one.
+// Table holds the open sessions, at most one per router. A router's new session replaces the previous session.
 type Table struct {
 	cfg Config
 
 	byRouter  map[string]*Session
-	unflushed []*Session // have buffered messages
+	unflushed []*Session // sessions with buffered messages
 }
 
 // NewTable returns an empty table.
@@ -67,30 +67,30 @@ func NewTable(cfg Config) *Table {
 	return &Table{cfg: cfg, byRouter: map[string]*Session{}}
 }
 
-// NewSession returns a session that is not in the table yet. It is safe to call off the loop. onClose is called when the
-// session is reset or removed, but not when add refuses it or the epoch ends.
+// NewSession returns a session that is not in the table yet. It is safe to call off the loop. onClose is called when the session
+// is reset or removed, but not when Add refuses the session or the epoch ends.
 func (t *Table) NewSession(conn Conn, id RouterID, onClose func()) *Session {
 	return &Session{RouterID: id, conn: conn, table: t, onClose: onClose, restricted: !t.cfg.Guard.Trusts(id.Router)}
 }
 
-// Find returns the session of any incarnation of a router, or nil.
+// Find returns a router's open session, whatever its incarnation, or nil.
 func (t *Table) Find(router string) *Session { return t.byRouter[router] }
 
-// Add registers a new session, or refuses it and returns false. term is the highest term that its client has seen.
+// Add registers a new session, or refuses the session and returns false. term is the highest Raft term that the router has seen.
 func (t *Table) Add(s *Session, term uint64) bool {
 	switch old := t.byRouter[s.Router]; {
 	case term > t.cfg.Term:
-		// The client has seen a later leader, so this one is deposed and does not know it yet.
+		// The router has seen a later term, so this leader has been deposed but has not noticed yet.
 		s.conn.Refuse("")
 		s.Closed = true
 		return false
 	case old != nil && old.Incarnation > s.Incarnation:
-		// The session comes from a process that has been replaced. It must not displace its successor.
+		// The session comes from an old process of the router, and must not displace the session of the newer process.
 		s.conn.Close("a newer incarnation of this router is connected")
 		s.Closed = true
 		return false
 	case old != nil:
-		// The router has reconnected or restarted before this leader noticed the end of its session.
+		// The router has reconnected or restarted before this leader noticed the end of the old session.
 		old.Reset("replaced by a newer session")
 	}
 	t.byRouter[s.Router] = s
@@ -126,7 +126,7 @@ func (t *Table) Broadcast(m rpc.Message) {
 	}
 }
 
-// Flush writes out what was sent in this iteration of the loop.
+// Flush writes out the messages that were buffered during this iteration of the loop.
 func (t *Table) Flush() {
 	for _, s := range t.unflushed {
 		s.unflushed = false
@@ -135,7 +135,7 @@ func (t *Table) Flush() {
 	t.unflushed = queue.Emptied(t.unflushed)
 }
 
-// Reset closes the session. Its client opens a new one, in which both sides resynchronize.
+// Reset closes the session. The router then opens a new session, in which both sides resynchronize.
 func (s *Session) Reset(reason string) {
 	if s.Closed {
 		return
@@ -145,16 +145,16 @@ func (s *Session) Reset(reason string) {
 	s.table.Remove(s)
 }
 
-// Abort closes the transport. It is safe to call off the loop, which must then remove the session.
+// Abort closes the transport. It is safe to call off the loop. The loop must then call Table.Remove.
 func (s *Session) Abort(reason string) { s.conn.Close(reason) }
 
-// SendNow writes a message out at once, so that it arrives although the session is about to be reset.
+// SendNow sends and flushes a message, so that the message arrives even if the session is about to be reset.
 func (s *Session) SendNow(m rpc.Message) {
 	s.conn.Send(m)
 	s.conn.Flush()
 }
 
-// Send buffers a message until the end of the iteration.
+// Send buffers a message until Table.Flush, at the end of the loop's iteration.
 func (s *Session) Send(m rpc.Message) {
 	if s.Closed {
 		return
@@ -166,16 +166,16 @@ func (s *Session) Send(m rpc.Message) {
 	}
 }
 
-// A message above rpc.MaxPacketBytes would end the session, and the next session would start with the same message. These
-// limits bound the lists in messages.
+// These limits bound the lists in messages. A message above rpc.MaxPacketBytes would end the session, and the next session would
+// start with the same message.
 const (
 	maxListBytes       = rpc.BatchBytes
-	maxWelcomeBytes    = 1 << 20 // of the refusals in a Welcome that name their subscription
+	maxWelcomeBytes    = 1 << 20 // bounds the refusals in a Welcome that name their subscription
 	MaxOutcomeAckItems = 4096
 )
 
-// SendWelcome completes the handshake. A Welcome must list all refusals, so beyond maxWelcomeBytes they lose the name
-// of their subscription instead.
+// SendWelcome completes the handshake. A Welcome must list all refusals, so the refusals beyond maxWelcomeBytes are shortened by
+// omitting the subscription's name.
 func (s *Session) SendWelcome(w *pb.Welcome) {
 	size := 0
 	for i := range w.Refused {
@@ -188,7 +188,7 @@ func (s *Session) SendWelcome(w *pb.Welcome) {
 	s.Send(w)
 }
 
-// SendPublishAck sends ack in as many messages as its exceptions need.
+// SendPublishAck sends ack, split into several messages if its exceptions exceed maxListBytes.
 func (s *Session) SendPublishAck(ack *rpc.PublishAck) {
 	from := 0 // the first exception that is not sent yet
 	size := 0
@@ -199,8 +199,8 @@ func (s *Session) SendPublishAck(ack *rpc.PublishAck) {
 			size += pressure.RefusalBytes(x.Refusal)
 		}
 		if size >= maxListBytes && i+1 < len(ack.Exceptions) {
-			// A partial ack must end at its last exception. Otherwise the client would take the later ones for
-			// accepted.
+			// A partial ack must end at its last exception. Otherwise the router would treat the publishes of the later
+			// exceptions as accepted.
 			s.Send(&rpc.PublishAck{Through: x.StreamSeq, Exceptions: ack.Exceptions[from : i+1]})
 			from = i + 1
 			size = 0
@@ -209,7 +209,7 @@ func (s *Session) SendPublishAck(ack *rpc.PublishAck) {
 	s.Send(&rpc.PublishAck{Through: ack.Through, Exceptions: ack.Exceptions[from:]})
 }
 
-// SendOutcomeAck sends ack in as many messages as its items need.
+// SendOutcomeAck sends ack, split into messages of at most MaxOutcomeAckItems items.
 func (s *Session) SendOutcomeAck(ack *rpc.OutcomeAck) {
 	for len(ack.Items) > MaxOutcomeAckItems {
 		s.Send(&rpc.OutcomeAck{Sub: ack.Sub, Gen: ack.Gen, Items: ack.Items[:MaxOutcomeAckItems]})

@@ -1,7 +1,7 @@
-// Package pressure decides when publishers are throttled or refused, and announces that to the routers.
+// Package pressure decides when publishers are throttled or refused, and notifies the routers.
 //
-// Every change is broadcast, and a new session gets the whole state, so a router's copy is never wrong for long. Backpressure
-// belongs to the loop of one leader, and Memory is shared by the leaders of a node.
+// Every change is broadcast, and a new session gets the whole state, so a router's copy is never stale for long. Backpressure
+// must be used only on the loop of its leader. Memory is shared by the leaders of a node.
 package pressure
 
 import (
@@ -19,47 +19,50 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Config is what the backpressure of one epoch needs. All fields are required.
+// Config holds the dependencies of Backpressure for one epoch of leadership. All fields are required.
 type Config struct {
 	Machine   *shard.Machine
-	Pressure  func() rpc.Pressure // the node's; must not block
+	Pressure  func() rpc.Pressure // returns the node's pressure; must not block
 	Broadcast func(rpc.Message)   // sends to all routers
 	Log       *slog.Logger
-	Level     prometheus.Gauge // follows the node's pressure
+	Level     prometheus.Gauge // is set to the node's pressure level
 }
 
-// Backpressure knows when publishers are throttled or refused, and keeps all routers informed so that they can refuse
-// without asking. There are two causes: the node is short of disk or memory (Config.Pressure), or a subscription with
-// overflow reject has reached a limit. Its topic then refuses until the backlog has fallen to the low mark.
+// Backpressure tracks when publishers are throttled or refused, and keeps all routers informed, so that a router can refuse a
+// publish without asking the leader. There are two causes:
 //
-// A full subscription with last-value still takes updates, which only the leader can recognize. So its topic does not
-// refuse, and ingest decides on each publish.
+//   - The node is low on disk space or memory (Config.Pressure).
+//   - A subscription with overflow reject has reached a limit. The subscription's feed then refuses publishes until the backlog
+//     has fallen to the low mark: with max-messages 1,000, until 900 messages are left.
+//
+// A full subscription with last-value still accepts updates to existing keys, which only the leader can recognize. So such a
+// subscription does not make its feed refuse, and ingest decides on each publish.
 type Backpressure struct {
 	cfg    Config
 	alarms *alarm.Alarms
 
 	pressure  rpc.Pressure // as last sent to the routers
-	fullSince time.Time    // when that last became rpc.LevelFull
+	fullSince time.Time    // when pressure.Level last became rpc.LevelFull
 	refusing  []*refusingFeed
 	byFeed    map[uint64]*refusingFeed
 
-	// rejections has an entry for each subscription that still has no room for what it rejected. The topic of such
-	// a subscription may accept other publishes: the subscription has last-value, or the rejected message or transaction
-	// was so large that it did not fit into a backlog below the low mark.
+	// rejections has an entry for each subscription that has rejected a publish and still has no room for that publish. The feed
+	// may accept other publishes meanwhile, either because the subscription has last-value, or because the rejected message or
+	// transaction was too large even for a backlog below the low mark.
 	rejections map[uint64]rejection
 }
 
 // rejection describes the recent publishes that did not fit into a backlog.
 type rejection struct {
-	needed shard.Totals // the room that the largest of them needed
-	at     time.Time    // of the last
+	needed shard.Totals // the room that the largest publish needed
+	at     time.Time    // when the last publish was rejected
 }
 
-// rejectionPeriod is how long a rejection is reported if the backlog has room for messages of its average size. Without
-// this bound, a single oversized message would be reported forever.
+// rejectionPeriod is how long a rejection is reported if the backlog has room for a message of average size. Without this bound,
+// a single oversized message would be reported forever.
 const rejectionPeriod = time.Minute
 
-// refusingFeed is a topic that refuses publishes.
+// refusingFeed is a feed that refuses publishes.
 type refusingFeed struct {
 	id       uint64
 	view     shard.View
@@ -75,8 +78,9 @@ func (t *refusingFeed) refusal() *pb.Refusal {
 	return t.refusals[lowest]
 }
 
-// New resumes the refusals of the previous leader. They follow the persisted alarm and not the backlog,
-// because a subscription between the low mark and the limit refuses only if it has reached the limit.
+// New returns a Backpressure that continues the previous leader's refusals. The refusals are restored from the persisted alarms,
+// not from the backlog sizes, because a backlog between the low mark and the limit refuses only if it has reached the limit
+// before.
 func New(cfg Config, alarms *alarm.Alarms) *Backpressure {
 	p := &Backpressure{cfg: cfg, alarms: alarms, byFeed: map[uint64]*refusingFeed{}, rejections: map[uint64]rejection{}}
 	for _, sub := range cfg.Machine.AtLimit() {
@@ -85,7 +89,7 @@ func New(cfg Config, alarms *alarm.Alarms) *Backpressure {
 	return p
 }
 
-// Poll reads the node's pressure and broadcasts it if it has changed.
+// Poll reads the node's pressure, and broadcasts any change.
 func (p *Backpressure) Poll() {
 	current := p.cfg.Pressure()
 	if current.Level == rpc.LevelOK {
@@ -116,12 +120,13 @@ func (p *Backpressure) NodeRefusal() *pb.Refusal {
 	return r
 }
 
-// noticeTime is how long publishes may still arrive that a router has admitted before it learned of a full disk.
+// noticeTime is the time allowed for routers to learn that the disk is full. Until then, the leader may still receive publishes
+// that a router had already admitted.
 const noticeTime = time.Second
 
-// PublishRefusal is NodeRefusal, except that it is nil for noticeTime after the disk has become full. A router can let a message wait
-// only until it has admitted it, and a later refusal costs the publisher its connection (G16). The space below disk.full takes
-// these messages.
+// PublishRefusal is like NodeRefusal, but returns nil for noticeTime after the disk has become full. A router cannot make a
+// message wait once the message is admitted, and a refusal at that point costs the publisher its connection (G16). These messages
+// use the free space that remains below the threshold disk.full.
 func (p *Backpressure) PublishRefusal() *pb.Refusal {
 	if p.pressure.Reason == model.ReasonDisk && time.Since(p.fullSince) < noticeTime {
 		return nil
@@ -129,7 +134,7 @@ func (p *Backpressure) PublishRefusal() *pb.Refusal {
 	return p.NodeRefusal()
 }
 
-// FeedRefusal returns the refusal for publishes to a topic, or nil.
+// FeedRefusal returns the refusal for publishes to a feed, or nil.
 func (p *Backpressure) FeedRefusal(feed uint64) *pb.Refusal {
 	t := p.byFeed[feed]
 	if t == nil {
@@ -138,7 +143,8 @@ func (p *Backpressure) FeedRefusal(feed uint64) *pb.Refusal {
 	return t.refusal()
 }
 
-// LimitRefusal returns a refusal on behalf of a subscription that uses so much of a limit.
+// LimitRefusal returns the refusal of a subscription that has reached a limit. limit and used are both in messages or both in
+// bytes.
 func LimitRefusal(cur *shard.Cursor, limit, used uint64) *pb.Refusal {
 	return &pb.Refusal{
 		Condition: rpc.OverLimit, Subscription: cur.Name, Reason: uint32(model.ReasonLimit),
@@ -155,7 +161,7 @@ func BytesRefusal(cur *shard.Cursor, used uint64) *pb.Refusal {
 	return r
 }
 
-// ongoingRefusal returns the refusal of a subscription that has reached its limit, or nil if it no longer refuses.
+// ongoingRefusal returns the refusal of a subscription that has reached a limit, or nil if the subscription no longer refuses.
 func (p *Backpressure) ongoingRefusal(sub uint64) *pb.Refusal {
 	cur, ok := p.cfg.Machine.Cursor(sub)
 	switch l, backlog := cur.SizeLimits(), cur.Backlog; {
@@ -168,13 +174,13 @@ func (p *Backpressure) ongoingRefusal(sub uint64) *pb.Refusal {
 	return nil
 }
 
-// hasLastValue reports whether a subscription has last-value.
 func (p *Backpressure) hasLastValue(sub uint64) bool {
 	_, limits, _ := p.cfg.Machine.Usage(sub)
 	return limits.LastValue == model.On
 }
 
-// LimitReached makes a subscription's topic refuse, if its overflow is reject and its backlog is above the low mark.
+// LimitReached makes a subscription's feed refuse publishes, if the overflow mode is reject and the backlog is above the low
+// mark.
 func (p *Backpressure) LimitReached(sub uint64) {
 	id, _ := p.cfg.Machine.FeedOf(sub)
 	stored, ok := p.cfg.Machine.Feed(id)
@@ -187,7 +193,7 @@ func (p *Backpressure) LimitReached(sub uint64) {
 		return
 	}
 	if t := p.byFeed[id]; t != nil {
-		// The routers know already that the topic refuses, so only this subscription has to be recorded.
+		// The routers already know that the feed refuses, so only record this subscription.
 		if _, refusing := t.refusals[sub]; !refusing {
 			t.refusals[sub] = refusal
 			p.alarms.LimitReached(sub)
@@ -204,8 +210,8 @@ func (p *Backpressure) LimitReached(sub uint64) {
 	p.announce(t, refusal)
 }
 
-// Rejected records that a subscription has rejected a publish that needed the given room in its backlog. That affects only
-// what IsRefusing reports, and not which publishes are accepted.
+// Rejected records that a subscription has rejected a publish that needed the given room in the backlog. The record affects only
+// reporting (IsRefusing, RoomNeeded), not which publishes are accepted.
 func (p *Backpressure) Rejected(sub uint64, needed shard.Totals) {
 	// Keep the largest size, so that the report does not end while an earlier publish would still be rejected.
 	earlier := p.rejections[sub].needed
@@ -213,8 +219,8 @@ func (p *Backpressure) Rejected(sub uint64, needed shard.Totals) {
 	p.rejections[sub] = rejection{needed: needed, at: time.Now()}
 }
 
-// ForgetResolvedRejections stops reporting the rejections of subscriptions that have room again. Update calls it. It must also
-// be called periodically, because an idle shard has no batches.
+// ForgetResolvedRejections stops reporting the rejections of subscriptions that have room again. Update calls this method after
+// each batch, but the leader must also call it periodically, because an idle shard has no batches.
 func (p *Backpressure) ForgetResolvedRejections() {
 	for sub, last := range p.rejections {
 		cur, exists := p.cfg.Machine.Cursor(sub)
@@ -226,7 +232,7 @@ func (p *Backpressure) ForgetResolvedRejections() {
 	}
 }
 
-// LimitsChanged handles a subscription at its limit whose overflow has become reject, as a new leader would.
+// LimitsChanged starts refusing publishes, as a new leader would, if a subscription at its limit has changed to overflow reject.
 func (p *Backpressure) LimitsChanged(cur *shard.Cursor) {
 	if p.alarms.AtLimit(cur.Sub) {
 		p.LimitReached(cur.Sub)
@@ -240,12 +246,12 @@ func (p *Backpressure) Update() {
 		t := p.refusing[i]
 		for sub := range t.refusals {
 			if refusal := p.ongoingRefusal(sub); refusal != nil && !p.hasLastValue(sub) {
-				t.refusals[sub] = refusal // with the current usage
+				t.refusals[sub] = refusal // update Refusal.Used
 				continue
 			}
 			delete(t.refusals, sub)
 			if backlog, limits, ok := p.cfg.Machine.Usage(sub); ok && !shard.AboveLowMark(limits, backlog) {
-				p.alarms.FellBelowLimit(sub) // otherwise the next leader could refuse what this one accepts
+				p.alarms.FellBelowLimit(sub) // otherwise the next leader could resume the refusal
 			}
 		}
 		if len(t.refusals) > 0 {
@@ -256,20 +262,21 @@ func (p *Backpressure) Update() {
 	}
 }
 
-// Rebound ends the refusal of a subscription's earlier view. LimitsChanged starts that of the new one.
+// Rebound ends the refusal for the view that a subscription had before a rebind. LimitsChanged starts the refusal for the new
+// view.
 func (p *Backpressure) Rebound(before, after *shard.Cursor) {
 	t := p.byFeed[before.Feed]
 	if t == nil {
 		return
 	}
 	delete(t.refusals, before.Sub)
-	// A topic that has changed its view has no other subscription.
+	// If the rebind has changed the view of the feed itself, the feed has no other subscription.
 	if len(t.refusals) == 0 || after.Feed == before.Feed {
 		p.stopRefusing(t)
 	}
 }
 
-// FeedDeleted ends a topic's refusal, if it has one.
+// FeedDeleted ends a feed's refusal, if any.
 func (p *Backpressure) FeedDeleted(id uint64) {
 	if t := p.byFeed[id]; t != nil {
 		p.stopRefusing(t)
@@ -281,7 +288,8 @@ func (p *Backpressure) stopRefusing(t *refusingFeed) {
 	p.refusing = slices.DeleteFunc(p.refusing, func(other *refusingFeed) bool { return other == t })
 	for _, other := range p.refusing {
 		if other.view.Address == t.view.Address && other.view.Selector == t.view.Selector {
-			// One of the two belongs to a rebound subscription. To the routers they are the same topic, which still refuses.
+			// One of the two feeds belongs to a rebound subscription. Routers know only the address and the selector, and must
+			// keep refusing.
 			p.announce(other, other.refusal())
 			return
 		}
@@ -290,7 +298,7 @@ func (p *Backpressure) stopRefusing(t *refusingFeed) {
 	p.announce(t, nil)
 }
 
-// announce broadcasts a topic's refusal, or its end if refusal is nil.
+// announce broadcasts a feed's refusal. A nil refusal announces that the feed accepts publishes again.
 func (p *Backpressure) announce(t *refusingFeed, refusal *pb.Refusal) {
 	if t.view.Selector != "" {
 		p.cfg.Broadcast(&pb.SelectorStatus{Address: t.view.Address, Selector: t.view.Selector, Refusal: refusal})
@@ -312,7 +320,7 @@ func (p *Backpressure) newAddressStatus() *pb.AddressStatus {
 // Current returns the node's pressure as it was last sent to the routers.
 func (p *Backpressure) Current() rpc.Pressure { return p.pressure }
 
-// SendRefusing sends all refusing topics to a new session, in as many messages as they need.
+// SendRefusing sends the refusals of all feeds to a new session, split into as many messages as necessary.
 func (p *Backpressure) SendRefusing(send func(rpc.Message)) {
 	status := p.newAddressStatus()
 	size := 0
@@ -337,7 +345,7 @@ func (p *Backpressure) SendRefusing(send func(rpc.Message)) {
 	}
 }
 
-// IsRefusing reports whether a subscription makes its topic refuse, or has rejected a publish and still has no room.
+// IsRefusing reports whether a subscription makes its feed refuse publishes, or has rejected a publish and still has no room.
 func (p *Backpressure) IsRefusing(cur *shard.Cursor) bool {
 	t := p.byFeed[cur.Feed]
 	_, hasRejected := p.rejections[cur.Sub]

@@ -1,9 +1,16 @@
 // Package priority finds the next message of each priority in a backlog, for the lanes of package dispatch.
 //
-// There is no index, so that backlogs without priority delivery pay nothing, and it can be turned on at any time. A Finder
-// reads message records, without payloads: new ones from the cache, and the others from disk, off the loop. One search serves
-// all priorities. A priority that fills its buffer drops out, and continues from there once its messages have been taken. So
-// a record is read once if urgent messages are rare, and at worst once for each priority that is in use.
+// There is no index by priority, so that backlogs without priority delivery pay nothing, and the setting can be turned on at any
+// time. Instead, a Finder reads message records, without payloads: recent records from the cache, and older records from disk,
+// off the loop.
+//
+// One search fills a buffer for each priority. When a buffer is full, that priority drops out of the search, and a later search
+// continues from there after dispatch has taken the buffered messages. So a record is read once if urgent messages are rare, and
+// at worst once for each priority in use.
+//
+// For example, a backlog has 10,000 messages of priority 5, and then one of priority 9. The search for priority 9 reads all
+// 10,001 records, and also buffers the first 256 (maxFound) of priority 5. The next search for priority 5 starts at the 257th
+// record.
 package priority
 
 import (
@@ -15,30 +22,32 @@ import (
 )
 
 const (
-	// maxFound bounds the buffer of one priority.
+	// maxFound bounds the messages in the buffer of one priority.
 	maxFound = dispatch.LaneBatch
-	// maxDiskRecords bounds one search on disk, so that other users' searches wait only for milliseconds.
+	// maxDiskRecords bounds the records that one disk search reads, so that other users' searches wait only for milliseconds.
 	maxDiskRecords = 32 << 10
-	// maxWait bounds the time for which searches stop delivery (G8), and for which a horizon or a pause stops searches.
+	// maxWait bounds how long searches may delay a delivery (G8), and how long Finder.horizon or a Pause may prevent searches.
 	maxWait = time.Second
 )
 
-// A Finder belongs to one cursor, and to the loop. It must be replaced when a seek brings messages back. The zero value is
-// ready to use.
+// A Finder holds the search state of one cursor, and must be used only on the loop. The Finder must be replaced when a seek
+// returns messages to the backlog. The zero value is ready to use.
 type Finder struct {
 	levels  [shard.NumPriorities]level
-	running bool // a search on disk
-	visited int  // cached records, since TakeVisited
+	running bool // a disk search is in progress
+	visited int  // records read from the cache since the last TakeVisited
 
-	// horizon is the end of the backlog as of the last search on disk, or 0 if a message has been sent since. Later
-	// messages wait for that delivery. Otherwise publishers that outrun the cache could keep the cursor searching (G14).
+	// horizon is where the backlog ended when a disk search first reached the backlog's end, or 0. No disk search starts beyond
+	// horizon, because publishers that outrun the cache could otherwise keep the cursor searching forever (G14). horizon is reset
+	// by the next delivery, or after maxWait without a search.
 	horizon     uint64
-	began       time.Time // of the present series of searches; zero if a delivery has ended it
-	finished    time.Time // of the last search
+	began       time.Time // when the current series of searches began; zero after a delivery has ended it
+	finished    time.Time // when the last search finished
 	pausedUntil time.Time
 }
 
-// level has, in found, all unsettled messages of one priority with after < seq <= through. It may have settled ones too.
+// level is the buffer of one priority. found holds every unsettled message of that priority with after < seq <= through, and may
+// also hold settled messages.
 type level struct {
 	after, through uint64
 	found          []message.Message
@@ -58,13 +67,13 @@ func (l *level) skipTo(seq uint64) {
 	}
 }
 
-// Backlog is the part of a topic in which messages may overtake.
+// Backlog is the part of a feed in which urgent messages may overtake others.
 type Backlog struct {
-	Scanned, End uint64 // it has the messages with Scanned < seq <= End
+	Scanned, End uint64 // the part has the messages with Scanned < seq <= End
 	Recent       *message.Recent
 }
 
-// Next returns the first message after a seq that has priority p and no group. It is valid until the next call. If it is
+// Next returns the first message with a seq above after that has priority p and no group. m is valid until the next call. If m is
 // nil and atEnd is false, the caller must call Begin.
 func (f *Finder) Next(p shard.Priority, after uint64, b Backlog) (m *message.Message, atEnd bool) {
 	l := &f.levels[p.Level()]
@@ -90,11 +99,11 @@ func (f *Finder) TakeVisited() int {
 	return n
 }
 
-// Begin returns the next search on disk for priority p, if one is due. The caller must Run it, and then call Finish.
-// wait is false if the cursor must send other messages meanwhile.
+// Begin returns the next disk search for priority p, or nil if none is due. The caller must call Search.Run and then Finish. wait
+// is true if the cursor should wait for a search, and false if the cursor must send other messages meanwhile.
 func (f *Finder) Begin(p shard.Priority, b Backlog, now time.Time) (s *Search, wait bool) {
 	if !f.running && now.Sub(f.finished) >= maxWait {
-		// The earlier searches have led to no delivery, and must not count for this one.
+		// The earlier searches ended at least maxWait ago, so horizon and began must not count against this search.
 		f.horizon = 0
 		f.began = now
 	}
@@ -112,10 +121,11 @@ func (f *Finder) Begin(p shard.Priority, b Backlog, now time.Time) (s *Search, w
 	return s, now.Sub(f.began) < maxWait
 }
 
-// Pause lets the cursor send without searches on disk for a while, because the next one would be of no use either.
+// Pause prevents disk searches for maxWait, during which the cursor keeps sending. Call Pause when the next search would be
+// futile.
 func (f *Finder) Pause(now time.Time) { f.pausedUntil = now.Add(maxWait) }
 
-// Finish takes the result of a search, which is valid as far as it goes even if Run has failed.
+// Finish merges the result of a search into the buffers. Even if Search.Run has failed, the partial result is valid.
 func (f *Finder) Finish(s *Search, now time.Time) {
 	f.running = false
 	f.finished = now
@@ -131,7 +141,7 @@ func (f *Finder) Sent() {
 		return
 	}
 	f.horizon = 0
-	// During a search, the next message must not have to wait for maxWait again.
+	// If a search is still running, keep began, so that the next message does not wait for another maxWait.
 	if !f.running {
 		f.began = time.Time{}
 	}
@@ -143,7 +153,7 @@ func (f *Finder) newSearch(p shard.Priority, b Backlog) Search {
 		l := &f.levels[i]
 		l.skipTo(b.Scanned)
 		s.parts[i].after = l.through
-		// A level that is further back cannot take part, because it would miss the messages in between.
+		// A level that is behind the start of the search cannot take part, because the level would miss the messages in between.
 		if l.through >= s.through {
 			s.parts[i].room = maxFound - len(l.found)
 		}
@@ -155,10 +165,10 @@ func (f *Finder) merge(s *Search) {
 	for i, part := range s.parts {
 		l := &f.levels[i]
 		if l.through < part.after {
-			continue // it has moved back during the search
+			continue // the level has moved back during the search
 		}
 		for len(part.found) > 0 && part.found[0].Seq <= l.through {
-			part.found = part.found[1:] // the scan has passed it during the search
+			part.found = part.found[1:] // the cursor's scan has passed the message meanwhile
 		}
 		l.found = append(l.found, part.found...)
 		if part.room > 0 {
@@ -180,7 +190,7 @@ func (f *Finder) Bytes() (n int64) {
 	return n
 }
 
-// Release frees the buffers. Each priority continues at its first buffered message.
+// Release frees the buffers. The next search for each priority starts at the first message that was in its buffer.
 func (f *Finder) Release() {
 	for i, l := range f.levels {
 		if len(l.found) > 0 {
@@ -189,22 +199,23 @@ func (f *Finder) Release() {
 	}
 }
 
-// A Search is one pass over some records. It shares no memory with its Finder.
+// A Search is one pass over a range of records. A Search shares no memory with the Finder, so that Run can be called off the
+// loop.
 type Search struct {
-	wanted  shard.Priority // it stops when this one has no more room
-	through uint64         // how far it has come
+	wanted  shard.Priority // the search stops when the buffer of this priority is full
+	through uint64         // the seq up to which the search has read
 	end     uint64
 	parts   [shard.NumPriorities]part
 }
 
-// part collects the continuation of one level.
+// part collects the messages that a Search finds for one level.
 type part struct {
 	after uint64
 	room  int
 	found []message.Message
 }
 
-// visit moves the search to a message, and reports whether to add it.
+// visit advances the search to the message at seq, and reports whether the caller should add the message.
 func (s *Search) visit(seq, group uint64, p shard.Priority) bool {
 	s.through = seq
 	part := &s.parts[p.Level()]
@@ -212,7 +223,7 @@ func (s *Search) visit(seq, group uint64, p shard.Priority) bool {
 }
 
 func (s *Search) add(m message.Message) {
-	// Dispatch needs neither, and they are not charged.
+	// Dispatch needs neither field, and Finder.Bytes does not count their memory.
 	m.Payload = nil
 	m.Address = ""
 	part := &s.parts[m.Priority.Level()]
@@ -222,7 +233,8 @@ func (s *Search) add(m message.Message) {
 
 func (s *Search) hasRoom() bool { return s.parts[s.wanted.Level()].room > 0 }
 
-// readCache returns the number of records that it has read. It runs on the loop, so it leaves a long search to Run.
+// readCache searches the cache, and returns the number of records read. To avoid blocking the loop, readCache stops after
+// message.MaxRead records and leaves the rest to Run.
 func (s *Search) readCache(recent *message.Recent) (n int) {
 	for ; n < message.MaxRead && s.hasRoom(); n++ {
 		m := recent.After(s.through)

@@ -15,16 +15,19 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Backfill extends topics backward with the records of their histories (see shard/history.go). It handles one small
-// chunk at a time in the whole shard, and reads it off the loop, so it adds little to any command and to the latency of
-// live messages.
+// Backfill extends a feed backward with records from its history (see shard/history.go), so that a cursor can seek to before the
+// start of the feed. The whole shard handles one small chunk at a time, which is read off the loop, so a backfill adds little to
+// any command or to the latency of live messages.
+//
+// For example, a feed starts at seq 2,001, the history has a message at every seq, and a cursor seeks to 801. Without pacing,
+// three commands prepend the 1,200 records, newest first: 512, 512 and 176.
 type Backfill struct {
 	machine  *shard.Machine
 	epoch    *loop.Epoch
 	pacer    *Pacer
 	waiting  queue.Fair[string, *backfillRequest] // by user, so that one user cannot stall the others (G15)
 	current  *backfillRequest                     // in progress, or nil
-	chunk    *shard.Prepend                       // read, and waiting for a batch
+	chunk    *shard.Prepend                       // has been read, and waits for a batch
 	proposed bool
 }
 
@@ -33,22 +36,22 @@ func NewBackfill(m *shard.Machine, epoch *loop.Epoch, pacer *Pacer) *Backfill {
 	return &Backfill{machine: m, epoch: epoch, pacer: pacer}
 }
 
-// backfillRequest asks for one chunk of the messages after a seq.
+// backfillRequest asks for one chunk of the messages between the seq after and the start of feed.
 type backfillRequest struct {
 	feed, after uint64
 	sources     []shard.HistorySource
 	done        func(error)
 }
 
-// MaxBackfillMessages bounds the source records of one chunk. With a selector, message.ChunkBytes also bounds their
-// payloads.
+// MaxBackfillMessages bounds the history records that are read for one chunk. If the feed has a selector, message.ChunkBytes also
+// bounds the payloads that are read.
 const MaxBackfillMessages = 512
 
-// Extend extends the topic of t toward the position after a seq. It calls done when one more chunk has been applied or has
+// Extend extends the feed of t backward by one chunk, toward the seq after. It calls done when the chunk has been applied or has
 // turned out to be stale.
 func (f *Backfill) Extend(t *Target, after uint64, done func(error)) {
 	f.waiting.Push(t.cursor.Payer, &backfillRequest{t.feed.ID, after, t.history.Sources, done})
-	// Behind other requests, finish starts the read.
+	// If another request is in progress, finish starts the next read.
 	if f.current == nil {
 		f.read()
 	}
@@ -60,7 +63,7 @@ func (f *Backfill) read() {
 	req := *f.current
 	feed, ok := f.machine.Feed(req.feed)
 	if !ok || feed.Trimmed.Seq <= req.after {
-		// The topic is gone, or an earlier request has extended it far enough.
+		// The feed has been deleted, or an earlier request has extended it far enough.
 		f.epoch.Post(func() { f.finish(nil) })
 		return
 	}
@@ -99,7 +102,7 @@ func (f *Backfill) Collect(b *batch.Batch) {
 	}
 }
 
-// Applied completes the request whose chunk was in the batch, and starts the next one.
+// Applied completes the request whose chunk was in the batch, and starts the next request.
 func (f *Backfill) Applied() {
 	if f.proposed {
 		f.proposed = false
@@ -123,21 +126,22 @@ type sourcedMessage struct {
 	source int
 }
 
-// readBackfill reads the sources' newest messages before the start of a topic, about n in all, and returns those that
-// belong to its view. If a source is trimmed meanwhile, the result lacks messages, but is then ignored as stale.
+// readBackfill reads about n messages from the sources: the newest messages before the start of feed. The returned chunk has the
+// messages that belong to the feed's view. If a source is trimmed during the read, the chunk is incomplete, but is then ignored
+// as stale.
 func readBackfill(m *shard.Machine, feed *shard.Feed, req backfillRequest, n int) (*shard.Prepend, error) {
 	chunk := &shard.Prepend{Feed: feed.ID, After: req.after, Through: feed.Trimmed.Seq}
 	var all []sourcedMessage
 	for _, source := range req.sources {
 		if source.Floor >= chunk.Through {
-			continue // it retains nothing from before the start of the topic
+			continue // the source retains nothing from before the start of the feed
 		}
 		messages, after, err := readSource(m, feed, source, max(chunk.After, source.Floor), max(n/len(req.sources), 1))
 		if err != nil {
 			return nil, err
 		}
 		if after > source.Floor {
-			chunk.After = after // the source has more, so the chunk must end here for the others too
+			chunk.After = after // This source has older messages, so the chunk must stop here for all sources.
 		}
 		for _, msg := range messages {
 			all = append(all, sourcedMessage{msg, len(chunk.Sources)})
@@ -151,16 +155,16 @@ func readBackfill(m *shard.Machine, feed *shard.Feed, req backfillRequest, n int
 	var size shard.Totals
 	for _, msg := range all {
 		if msg.Seq <= chunk.After {
-			break // it was read before a later source shortened the chunk
+			break // msg was read before a later source shortened the chunk
 		}
 		prepended := msg.Prepended()
 		prepended.Source = uint32(msg.source)
 		chunk.Messages = append(chunk.Messages, prepended)
 		size = size.Add(msg.Range().Totals())
 	}
-	// The running totals of the new messages count down from the start of the topic, and must not go below zero.
-	// A new topic's totals start at the size of all histories to leave room for this (shard/history.go), so the chunk
-	// should fit. If it does not, the state machine would not apply it.
+	// The running totals of the prepended messages count down from the start of the feed, and must not go below zero. To leave
+	// room, a new feed's totals start at the size of all histories (shard/history.go), so the chunk should fit. The state machine
+	// would not apply a chunk that does not fit.
 	if !feed.Trimmed.Totals.Covers(size) {
 		return nil, rpc.Errorf(amqp.ErrCondPreconditionFailed, "the messages up to sequence %d cannot be replayed to this subscription; "+
 			"choose a later position", chunk.Through)
@@ -168,19 +172,19 @@ func readBackfill(m *shard.Machine, feed *shard.Feed, req backfillRequest, n int
 	return chunk, nil
 }
 
-// readSource reads up to n messages of a source between the seq after and the start of a topic, newest first. It returns
-// those that belong to the topic's view, and the seq after which it has read all.
+// readSource reads up to n messages of a source between the seq after and the start of feed, newest first. It returns the
+// messages that belong to the feed's view, and the seq after which the result is complete.
 func readSource(m *shard.Machine, feed *shard.Feed, source shard.HistorySource, after uint64, n int) ([]shard.Message, uint64, error) {
 	messages, err := m.MessagesBefore(source.Feed, after, feed.Trimmed.Seq, n)
 	if err != nil {
 		return nil, 0, err
 	}
 	if len(messages) == n {
-		// The source may have older messages, so the result is complete only from the oldest one that was read.
+		// The source may have older messages, so the result is complete only from the oldest message that was read.
 		after = messages[n-1].Seq - 1
 	}
 	for i := range messages {
-		messages[i].Address = cmp.Or(messages[i].Address, source.Address) // only the topic of a pattern stores it
+		messages[i].Address = cmp.Or(messages[i].Address, source.Address) // only a pattern's feed stores the address
 	}
 	messages = slices.DeleteFunc(messages, func(msg shard.Message) bool {
 		// A redelivered copy was not published, so it is not part of a history.
@@ -189,7 +193,7 @@ func readSource(m *shard.Machine, feed *shard.Feed, source shard.HistorySource, 
 	if feed.Selector == "" {
 		return messages, after, nil
 	}
-	// A selector needs the payloads, so their size bounds the chunk too.
+	// A selector needs the payloads, so the payload size also bounds the chunk.
 	size := 0
 	for i := range messages {
 		size += messages[i].PayloadLen()

@@ -9,40 +9,41 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// While the shard has live traffic, all replays together get one small read per replayInterval.
+// While the shard has live traffic, all replays and backfills together get one small read per replayInterval. For example, a
+// single replay reads 64 messages every 8 ms, or 8,000 per second. If two users replay, each gets 4,000 per second.
 //
-// Each read has a fixed cost: it wakes the router and the subscriber, or commits a command. At the same rate of messages,
-// smaller and more frequent reads therefore delay live messages more. "go run ./test/bench replay" measures that delay.
+// Each read has a fixed cost, because it wakes the router and the subscriber, or commits a command. At the same message rate,
+// smaller and more frequent reads would therefore delay live messages more. "go run ./test/bench replay" measures that delay.
 const (
 	replayInterval        = 8 * time.Millisecond
 	PacedReadMessages     = 64
-	pacedBackfillMessages = 96 // a chunk also goes into a command, where live publishes wait for it
+	pacedBackfillMessages = 96 // a chunk also enlarges a command, which delays live publishes
 	// LiveTrafficWindow is how long after its last live message a shard counts as having live traffic.
 	LiveTrafficWindow = time.Second
 )
 
-// Pacer keeps replays from delaying live subscribers. An unpaced replay saturates the leader, the subscriber's
-// router and the connection between them, and live messages then wait behind it at each.
+// Pacer throttles replays to keep the latency of live subscribers low. An unpaced replay saturates the leader, the subscriber's
+// router and the connection between the two, and live messages queue behind the replay at each point.
 //
-// Only the messages that were stored before a seek are paced. They are finite, so a replay always ends, and a subscriber
-// that has merely fallen behind catches up at full speed.
+// Only the messages that were stored before a seek are paced. That set is finite, so a replay always ends, and a subscriber that
+// has merely fallen behind catches up at full speed.
 type Pacer struct {
 	epoch  *loop.Epoch
 	reader *message.Reader
 
 	liveUntil time.Time
 	nextRead  time.Time
-	waiters   queue.Fair[fairnessKey, waiter] // a timer is set unless it is empty
+	waiters   queue.Fair[fairnessKey, waiter] // a timer is set whenever waiters is not empty
 }
 
-// fairnessKey is a user, or the backfill. The turns rotate among parties, so that one user's many replays do not stall
-// another user (G15).
+// fairnessKey identifies a user, or the backfill. The Pacer serves the keys round-robin, so that a user with many replays does
+// not stall other users (G15).
 type fairnessKey struct {
 	user     string
 	backfill bool
 }
 
-// waiter is called on the loop in its turn, and reports whether it takes the turn. It must not call the pacer.
+// A waiter is called on the loop when the turn comes, and returns false to pass the turn on. A waiter must not call the Pacer.
 type waiter func() (taken bool)
 
 // NewPacer returns a pacer whose reads run on r.
@@ -62,8 +63,8 @@ type Turn struct {
 	due    bool
 }
 
-// IsDue reports whether a replay of the user may read now. If not, the pacer calls wake on the loop when it may.
-// wake returns false if the replay has ended, which passes its turn on.
+// IsDue reports whether a replay of user may read now. If not, the Pacer queues t, and calls wake on the loop when the turn
+// comes. wake returns false if the replay has ended, so that the next waiter gets the turn.
 func (p *Pacer) IsDue(t *Turn, user string, wake func() bool) bool {
 	if !t.due && !t.queued {
 		t.queued = true
@@ -78,7 +79,7 @@ func (p *Pacer) IsDue(t *Turn, user string, wake func() bool) bool {
 // Use records that the replay has started a read.
 func (t *Turn) Use() { t.due = false }
 
-// readForBackfill runs f off the loop: at once, or in its turn if paced is set.
+// readForBackfill runs f off the loop: immediately, or in the backfill's next turn if paced is set.
 func (p *Pacer) readForBackfill(paced bool, f func(*shard.Machine)) {
 	if !paced {
 		p.reader.Do(message.NoUser, f)
@@ -103,7 +104,7 @@ func (p *Pacer) setTimer() {
 	time.AfterFunc(wait, func() { p.epoch.Post(p.giveTurn) })
 }
 
-// giveTurn lets one waiter read, or all of them if the live traffic has ended.
+// giveTurn lets one waiter read, or all waiters if the live traffic has ended.
 func (p *Pacer) giveTurn() {
 	for !p.waiters.IsEmpty() {
 		offer := p.waiters.Pop()

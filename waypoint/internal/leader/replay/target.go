@@ -1,7 +1,7 @@
-// Package replay prepares seeks. Target finds and checks the new position, Backfill extends a topic with the retained
-// messages before its start, and Pacer keeps the reads for both from delaying live subscribers.
+// Package replay prepares seeks. Target finds and checks the new position. Backfill extends a feed with the retained messages
+// from before the feed's start. Pacer keeps the reads of replays and backfills from delaying live subscribers.
 //
-// It moves no cursor; the leader proposes the seek. All methods belong to the loop.
+// The package does not move cursors; the leader proposes the seek. All methods must be called on the leader's loop.
 package replay
 
 import (
@@ -22,9 +22,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Target finds and checks the position for one seek, while no command is in flight. A cursor can go anywhere in its
-// history or its backlog. What only other subscriptions keep stored is out of its reach, because it may vanish at any
-// time.
+// Target finds and checks the position for one seek, and must be used only while no command is in flight. A cursor can move
+// anywhere in its history or its backlog. Messages that are stored only for other subscriptions may be deleted at any time, and
+// are therefore out of reach.
 type Target struct {
 	machine *shard.Machine
 	clock   clustertime.Clock
@@ -33,14 +33,14 @@ type Target struct {
 	cursor   *shard.Cursor
 	feed     *shard.Feed
 	history  shard.History
-	retained bool           // history, whole and parts are valid
+	retained bool           // a history covers the cursor, so history, whole and parts are valid
 	whole    shard.Coverage // see Machine.Coverage
 	parts    []shard.Coverage
 
 	mayAdjust  bool        // pb.SeekRequest.Adjust
-	Adjusted   bool        // Resolve has accepted a position although the history lacks messages since then
-	GapCause   model.Cause // why the history has dropped any of those, or 0
-	readFailed bool        // a search has failed, so the result of resolveTime is void
+	Adjusted   bool        // Resolve has accepted a position although the history lacks some later messages
+	GapCause   model.Cause // why the history dropped any of the missing messages; 0 if it dropped none
+	readFailed bool        // a search has failed, so the result of resolveTime is invalid
 }
 
 // NewTarget prepares a seek of cur. mayAdjust is pb.SeekRequest.Adjust.
@@ -57,7 +57,8 @@ func NewTarget(m *shard.Machine, clock clustertime.Clock, log *slog.Logger, cur 
 // maxClockSkew is how far a target may lie in the future and still mean "latest".
 const maxClockSkew = time.Minute
 
-// backlogStart returns the seq after which the cursor's topic stores everything for the cursor's own sake.
+// backlogStart returns the seq after which the feed stores every message, even without a history, because the cursor's own
+// backlog keeps the messages from being deleted.
 func (t *Target) backlogStart() uint64 { return max(t.cursor.Floor.Seq, t.feed.Contiguous) }
 
 // earliest returns the lowest seq after which the cursor can continue.
@@ -65,16 +66,16 @@ func (t *Target) earliest() uint64 {
 	if !t.retained {
 		return t.backlogStart()
 	}
-	// Before a rebind, the topic lacks messages of the present view.
+	// The part of the feed before the last rebind lacks messages of the current view.
 	floor := max(t.history.Floor, t.feed.Since)
-	if t.feed.Contiguous > t.feed.Trimmed.Seq { // a hole cannot be filled
+	if t.feed.Contiguous > t.feed.Trimmed.Seq { // a backfill cannot fill a hole
 		floor = max(floor, t.feed.Contiguous)
 	}
 	return min(floor, t.backlogStart())
 }
 
-// completeAfter returns the lowest seq after which the cursor would miss no message. It is later than earliest if the
-// history has inherited older messages of only some of the cursor's addresses.
+// completeAfter returns the lowest seq after which the cursor would miss no message. The result is above earliest if the history
+// has inherited older messages for only some of the cursor's addresses.
 func (t *Target) completeAfter() uint64 {
 	return max(t.earliest(), min(t.whole.Floor, t.backlogStart()))
 }
@@ -85,12 +86,12 @@ func (t *Target) Resolve(start model.Start) (after uint64, err error) {
 	case start.Earliest && !t.retained:
 		return 0, rpc.Errorf(amqp.ErrCondPreconditionFailed, "cannot start at earliest: %s", t.remedy())
 	case t.history.Growing && !t.cursor.IsHistory() && start != model.Start{}:
-		// The start of the history is not final yet. Only a seek to latest, and the history's own seek, can do without
-		// it.
+		// The history is still inheriting messages, so its start is not final. Only a seek to latest, and the history's own seek,
+		// do not depend on that start.
 		return 0, &rpc.UnavailableError{Text: "a new retention rule is still taking over older messages; repeat the request"}
 	case t.cursor.IsHistory() && (t.history.Blocked || t.earliest() > t.history.Floor):
-		// This is a history's own seek, and a hole in its topic keeps it from inheriting some older messages.
-		// The histories that it inherits from are removed after this seek, so it must wait until it can take everything.
+		// This is a history's own seek, and a hole in the history's feed prevents it from inheriting some older messages. The
+		// source histories are removed after this seek, so the seek must wait until all messages can be inherited.
 		return 0, &rpc.UnavailableError{Text: "a subscription to the same pattern has settled some of the messages out of order"}
 	case start.Earliest && t.isCutByRebind():
 		return 0, t.errTooOld("the start of the history", fmt.Sprint("sequence ", t.earliest()+1))
@@ -100,7 +101,7 @@ func (t *Target) Resolve(start model.Start) (after uint64, err error) {
 		return 0, rpc.Errorf(amqp.ErrCondPreconditionFailed,
 			"sequence %d does not exist yet; the next one is %d (latest)", start.Seq, last+1)
 	case start.Seq != 0 && start.Seq <= t.completeAfter():
-		// Some messages from that seq on may be missing.
+		// Some messages from start.Seq on may be missing.
 		if !t.isAdjustable() {
 			return 0, t.errTooOld(fmt.Sprint("sequence ", start.Seq), fmt.Sprint("sequence ", t.completeAfter()+1))
 		}
@@ -119,7 +120,8 @@ func (t *Target) Resolve(start model.Start) (after uint64, err error) {
 	}
 }
 
-// resolveTime searches the history or else the backlog, whichever provably has every message since the given time.
+// resolveTime returns the seq after which the messages stored since at begin. It searches the backlog and then the history, and
+// uses the first that provably has every message since that time.
 func (t *Target) resolveTime(at time.Time) (after uint64, err error) {
 	timeline := t.clock.Timeline()
 	now := t.clock.Now()
@@ -127,12 +129,12 @@ func (t *Target) resolveTime(at time.Time) (after uint64, err error) {
 		return 0, rpc.Errorf(amqp.ErrCondPreconditionFailed,
 			"%s is in the future; the cluster's time is %s", formatTime(at), formatTime(wall))
 	}
-	// The messages stored after the elapsed time cutoff are wanted.
+	// Convert at to an elapsed time. The seek wants the messages that were stored after cutoff.
 	cutoff := int64(sort.Search(int(now), func(i int) bool { return timeline.Wall(int64(i)+1) >= at.UnixMilli() }))
 
 	type candidate struct {
 		feed, after uint64
-		complete    int64 // the topic has every message that was stored after this elapsed time
+		complete    int64 // the feed has every message that was stored after this elapsed time
 	}
 	candidates := []candidate{{t.feed.ID, t.backlogStart(), t.completeSince(t.feed.ID, t.backlogStart(), math.MaxInt64)}}
 	if t.retained {
@@ -162,14 +164,14 @@ func (t *Target) resolveTime(at time.Time) (after uint64, err error) {
 	return max(after, t.earliest()), nil // after is from the history, which is the last candidate
 }
 
-// coveredSince returns the elapsed time after which the history has every message of a part.
+// coveredSince returns the elapsed time after which the history has every message for part.Address.
 func (t *Target) coveredSince(part shard.Coverage) int64 {
 	known := min(part.Time, t.clock.Timeline().Cutoff(part.Time, part.Age))
 	return t.completeSince(t.history.Sources[0].Feed, part.Floor, known)
 }
 
-// completeSince turns a seq after which no message is missing from a topic into an elapsed time, which is at most
-// known.
+// completeSince returns the elapsed time after which a feed lacks no message, given that the feed lacks none above the seq after.
+// The result is at most known.
 func (t *Target) completeSince(feed, after uint64, known int64) int64 {
 	if first, ok := t.first(feed, after, message.Target{}); ok {
 		return min(known, first.Time-1)
@@ -177,7 +179,7 @@ func (t *Target) completeSince(feed, after uint64, known int64) int64 {
 	return known
 }
 
-// first returns a topic's first message after a seq that reaches want. It sets readFailed if it cannot tell.
+// first returns the feed's first message that has a seq above after and reaches want. If a read fails, it sets readFailed.
 func (t *Target) first(feed, after uint64, want message.Target) (message.Message, bool) {
 	f := message.Finder{Machine: t.machine, Log: t.log, Cache: new(message.SearchCache), Feed: feed, Applied: t.machine.LastSeq()}
 	m, ok := f.First(shard.Range{From: after + 1, Through: f.Applied}, want)
@@ -187,14 +189,13 @@ func (t *Target) first(feed, after uint64, want message.Target) (message.Message
 
 func formatTime(t time.Time) string { return t.UTC().Format("2006-01-02T15:04:05.000Z") }
 
-// isAdjustable reports whether the cursor may take what the history has, although that lacks messages since its
-// position.
+// isAdjustable reports whether the seek may proceed even though the history lacks some messages after the requested position.
 func (t *Target) isAdjustable() bool {
 	return t.mayAdjust && t.retained && t.earliest() <= t.history.Floor
 }
 
-// adjust records that the cursor will miss messages. Those that were never retained are not a gap, but dropped ones
-// are. beginsLater reports whether a part of the history begins after the requested position.
+// adjust records that the cursor will miss messages. Messages that the history has dropped count as a gap, but messages that were
+// never retained do not. beginsLater reports whether a part of the history begins after the requested position.
 func (t *Target) adjust(beginsLater func(shard.Coverage) bool) {
 	t.Adjusted = true
 	for _, part := range t.parts {
@@ -215,11 +216,11 @@ func (t *Target) errTooOld(target, earliest string) error {
 	return rpc.Errorf(amqp.ErrCondPreconditionFailed, "%s is older than %s; the earliest is %s: %s", target, what, earliest, t.remedy())
 }
 
-// isCutByRebind reports whether the history has messages from before the cursor got its present view.
+// isCutByRebind reports whether the history has messages from before the rebind that gave the cursor its current view.
 func (t *Target) isCutByRebind() bool { return t.retained && t.feed.Since > t.history.Floor }
 
-// isNoLocal reports whether the cursor excludes a client. It has no history, because stored messages do not name
-// theirs.
+// isNoLocal reports whether the cursor excludes the messages of one client. Such a cursor has no history, because a stored
+// message does not record the publishing client.
 func (t *Target) isNoLocal() bool {
 	client, _ := selector.CutExcluded(t.cursor.Selector)
 	return client != 0
@@ -241,12 +242,12 @@ func (t *Target) remedy() string {
 	return fmt.Sprintf("no policy retains the messages of %q; set retain-age or retain-bytes in a rule that covers it", t.cursor.Address)
 }
 
-// NeedsBackfill reports whether the position after a seq is in the history, but before the first message of the cursor's
-// own topic.
+// NeedsBackfill reports whether the position after the given seq precedes the start of the cursor's feed, and so is only in the
+// history.
 func (t *Target) NeedsBackfill(after uint64) bool { return after < t.feed.Trimmed.Seq }
 
-// CheckBackfill returns an error if further backfill would be wasted. The new backlog includes all that the topic has so
-// far, which may be too much already. A history is exempt, as in Plan.
+// CheckBackfill returns an error if further backfill would be wasted, because the messages that the feed has so far already
+// exceed the subscription's size limits. As in Plan, a history is exempt.
 func (t *Target) CheckBackfill() error {
 	if t.cursor.IsHistory() {
 		return nil
@@ -254,8 +255,8 @@ func (t *Target) CheckBackfill() error {
 	return t.checkSize(t.machine.BacklogAfter(t.cursor.Sub, t.feed.Trimmed), "at least ")
 }
 
-// Plan returns the position after a seq that the topic has reached, and the effect of moving there. It refuses a
-// backlog that the subscription's limits would cut at once.
+// Plan returns the position after the given seq, and the effect of seeking there. The feed must already extend back to that seq.
+// Plan returns an error if the subscription's limits would immediately drop messages from the new backlog.
 func (t *Target) Plan(start model.Start, after uint64) (to shard.Position, response *pb.SeekResponse, err error) {
 	cur := t.cursor
 	to, err = t.machine.PositionAt(t.feed.ID, after)
@@ -266,7 +267,9 @@ func (t *Target) Plan(start model.Start, after uint64) (to shard.Position, respo
 		return to, nil, &rpc.UnavailableError{Text: "cannot read the stored messages"}
 	}
 	if found && to.Totals.Messages > cur.End.Totals.Messages {
-		// The cursor is suspended before the target. Deleted copies may lie between the two, which need seqs of their own.
+		// The cursor is suspended before the target, so the seek drops the range from cur.End to the target. A range is valid
+		// only if it spans at least one seq per message. The totals in to may count redelivered copies that were deleted and had
+		// seqs above to.Seq, so move to.Seq forward until just before the first stored message.
 		to.Seq = first.Seq - 1
 	}
 	skipped, ok := t.machine.Skipped(cur.Sub, to)
@@ -295,11 +298,12 @@ func (t *Target) Plan(start model.Start, after uint64) (to shard.Position, respo
 	return to, response, cmp.Or(t.checkSize(backlog, ""), t.checkAge(first.Time))
 }
 
-// checkSize returns an error if a backlog exceeds the subscription's size limits. qualifier precedes the size.
+// checkSize returns an error if a backlog exceeds the subscription's size limits. The error text has qualifier before the size.
 func (t *Target) checkSize(backlog shard.Totals, qualifier string) error {
 	const format = "the backlog would have %s%d %s, but %s is %s; raise that limit, or choose a later position"
 	l := t.cursor.Limits
-	// The number of keys is unknown until they are loaded. The limiter then drops any excess, which must not be the newest messages.
+	// With last-value, the number of distinct keys is unknown until the keys are loaded. The limiter then drops any excess, which
+	// is acceptable only under drop-oldest, because the newest messages must stay.
 	isCountedLater := l.LastValue == model.On && l.Overflow != model.OverflowReject && !shard.SuspendsAtLimit(l)
 	switch over := shard.Excess(l, backlog); {
 	case over.Messages > 0 && !isCountedLater:
@@ -316,8 +320,8 @@ func (t *Target) checkSize(backlog shard.Totals, qualifier string) error {
 	return nil
 }
 
-// checkAge returns an error if a message stored at the given time exceeds max-age. It allows for the delay with which a
-// history of the same age drops its messages.
+// checkAge returns an error if a message stored at the given time exceeds max-age. It tolerates one extra second, because a
+// history with the same age limit drops its messages slightly late.
 func (t *Target) checkAge(stored int64) error {
 	limit := t.cursor.Limits.MaxAge()
 	oldest := time.Duration(clustertime.Age(t.clock, stored)) * time.Millisecond
@@ -329,7 +333,7 @@ func (t *Target) checkAge(stored int64) error {
 		model.FormatDuration(oldest.Round(time.Second)), model.FormatDuration(limit))
 }
 
-// Result completes a response from the cursor as the seek has left it.
+// Result completes response from the cursor's state after the seek.
 func Result(cur *shard.Cursor, response *pb.SeekResponse) *pb.SeekResponse {
 	response.Backlog = amount(cur.Backlog)
 	response.Skipped = amount(cur.Causes[model.CauseSeek])

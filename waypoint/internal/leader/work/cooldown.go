@@ -8,32 +8,38 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// Some work cannot be split to fit MaxBatch: a wide transaction, or one message for thousands of subscriptions at their
-// limits. Turns alone would let a publisher put such work into every command. Other users need several commands in a row to
-// subscribe or to receive a message, and would wait for each. So after a long command its publisher rests: the leader defers
-// it, in all sessions, for twice as long as the command took (G15).
+// Some work cannot be split to fit MaxBatch: a wide transaction, or one message for thousands of subscriptions at their limits.
+// With Turns alone, a publisher could put such work into every command. Other users need several consecutive commands to
+// subscribe or to receive a message, and would be delayed at each step.
+//
+// So after a long command, its publisher is in cooldown: the leader defers the publisher's items, in all sessions, for twice as
+// long as the command took, up to maxCooldown (G15).
+//
+// For example, a transaction writes 25,000 records. At 4 µs per Record, the estimated work is 100 ms, which exceeds LongCommand
+// (40 ms). If the command then takes 300 ms, the cooldown is 600 ms, so the publisher gets 300 of every 900 ms. If a slow disk
+// stretches the command to 1.5 s, the cooldown is capped at 2 s.
 const (
-	LongCommand       = MaxBatch // of one item
-	LongCommandVisits = 2500     // of subscriptions at their limits
+	LongCommand       = MaxBatch // the work of a single item that makes a command long
+	LongCommandVisits = 2500     // a publisher also makes a command long by touching this many nearly full backlogs
 
-	// cooldownFactor leaves a publisher a third of a shard's time. Half is too much, because a node also applies the long
-	// commands of the leaders on two other nodes.
+	// cooldownFactor limits a publisher to a third of a shard's time. Half would be too much, because a node also applies the
+	// long commands of the leaders on two other nodes.
 	cooldownFactor = 2
-	maxCooldown    = 2 * time.Second // a slow disk may have prolonged the command
+	maxCooldown    = 2 * time.Second // capped, because a slow disk may have prolonged the command
 )
 
-// Cooldowns holds the publishers that have caused a long command. The zero value is ready for use.
+// Cooldowns tracks the publishers that are in cooldown, and when each cooldown ends. The zero value is ready for use.
 type Cooldowns struct {
 	until map[rpc.Publisher]time.Time
 
-	started  time.Time       // when the batch was begun
-	proposed []rpc.Publisher // that make it long
+	started  time.Time       // when the leader began to build the current batch
+	proposed []rpc.Publisher // the publishers that make the current batch a long command
 }
 
-// StartBatch must be called when a batch is begun.
+// StartBatch must be called when the leader begins to build a batch.
 func (r *Cooldowns) StartBatch(now time.Time) { r.started = now }
 
-// Remaining returns how long a publisher still rests, as of the start of the batch.
+// Remaining returns the remaining cooldown of the item's publisher, as of the start of the batch.
 func (r *Cooldowns) Remaining(item *rpc.PublishItem) time.Duration {
 	if len(r.until) == 0 {
 		return 0
@@ -41,10 +47,10 @@ func (r *Cooldowns) Remaining(item *rpc.PublishItem) time.Duration {
 	return max(r.until[item.Publisher()].Sub(r.started), 0)
 }
 
-// Add makes a publisher rest after the batch.
+// Add schedules a cooldown for a publisher. The cooldown starts when the batch has been applied.
 func (r *Cooldowns) Add(publisher rpc.Publisher) { r.proposed = append(r.proposed, publisher) }
 
-// Begin makes a publisher rest from the start of the batch on.
+// Begin starts a cooldown of the given length for a publisher, measured from the start of the batch.
 func (r *Cooldowns) Begin(publisher rpc.Publisher, length time.Duration) {
 	if r.until == nil {
 		r.until = map[rpc.Publisher]time.Time{}
@@ -52,7 +58,7 @@ func (r *Cooldowns) Begin(publisher rpc.Publisher, length time.Duration) {
 	r.until[publisher] = r.started.Add(length)
 }
 
-// Applied starts the rests that the batch has caused, and forgets those that are over.
+// Applied starts the cooldowns that Add has scheduled, and removes the cooldowns that have ended.
 func (r *Cooldowns) Applied(now time.Time) {
 	maps.DeleteFunc(r.until, func(_ rpc.Publisher, until time.Time) bool { return !until.After(now) })
 	if r.until == nil {

@@ -9,17 +9,18 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// WideRetryDelay is how long a publisher rests when another leader has its wide transaction in progress.
+// WideRetryDelay is the cooldown of a publisher that already has a wide transaction in progress at another leader of the node.
 const WideRetryDelay = 200 * time.Millisecond
 
-// WideSlots lets each publisher have one wide transaction in progress at the leaders of a node (G15). A transaction is wide
-// if it has LongCommand.
+// WideSlots limits each publisher to one wide transaction in progress among the leaders of a node (G15). A transaction is wide if
+// its work is at least LongCommand.
 //
-// Such a command takes up to 50 MB on every replica. The bound on a transaction's work holds for one shard, so a user
-// could otherwise multiply that by the number of shards. A bound for all users together would make them wait for each other.
+// A wide transaction takes up to 50 MB on every replica. MaxTransaction applies per shard, so without WideSlots a user could
+// multiply that memory by the number of shards: 400 MB with 8 shards. A single bound for all users would make users wait for each
+// other.
 type WideSlots struct {
 	node *NodeSlots      // nil if there is no bound
-	held []rpc.Publisher // by the batch
+	held []rpc.Publisher // the publishers whose slots the current batch holds
 }
 
 // NodeSlots holds the slots of all leaders of a node. It is safe for concurrent use, and the zero value is ready for use.
@@ -30,7 +31,7 @@ type NodeSlots struct {
 // NewWideSlots returns one leader's access to the slots of its node. If node is nil, there is no bound.
 func NewWideSlots(node *NodeSlots) WideSlots { return WideSlots{node: node} }
 
-// Take reports whether the batch may have a wide transaction of the publisher.
+// Take acquires the publisher's slot for the current batch. It returns false if another leader holds the slot.
 func (w *WideSlots) Take(publisher rpc.Publisher) bool {
 	if w.node == nil || slices.Contains(w.held, publisher) {
 		return true
@@ -42,7 +43,7 @@ func (w *WideSlots) Take(publisher rpc.Publisher) bool {
 	return true
 }
 
-// Release must be called when the batch has been applied, or the epoch has ended.
+// Release frees the slots that the batch holds. It must be called when the batch has been applied, or the epoch has ended.
 func (w *WideSlots) Release() {
 	for _, publisher := range w.held {
 		w.node.taken.Delete(publisher)

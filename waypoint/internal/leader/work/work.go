@@ -1,20 +1,26 @@
 // Package work estimates the cost of publishes, and keeps a costly publisher from delaying the others (G15).
 //
-// Bytes bound the cost of a message that has one view. Everything beyond that is counted as work: an estimate of processor
-// time, made from counts while the message is matched. A command's memory is in proportion to it. There are four bounds:
+// The byte limits already bound the cost of a message that is stored in one view (an address and a selector). Any further cost is
+// counted as work: an estimate of processor time, computed from counts while the message is matched. A command's memory is
+// proportional to its work. There are four bounds:
 //
-//  1. Meta bounds the views and selectors of an address, and so the work of one message. A transaction cannot be split, so
-//     it is refused above MaxTransaction.
-//  2. A batch takes no more publishes once it has MaxBatch.
-//  3. Sessions are served round-robin. One that exceeds its quantum is passed over until the others have caught up.
-//  4. Within a session, each publisher may do maxTurn per round. A round consists of the items that were queued when it
-//     began. A stream cannot be reordered, so the leader defers the publisher's further items: it refuses them unexamined,
-//     until one has rpc.PublishItem.Resumes. The router sends them again behind the items of others (storeclient/deferred.go).
+//  1. Meta bounds the views and selectors of an address, and therefore the work of one message. A transaction cannot be split, so
+//     it is refused if its work exceeds MaxTransaction.
+//  2. A batch takes no more publishes once its work has reached MaxBatch.
+//  3. Sessions are served round-robin. A session that exceeds its quantum is skipped until the other sessions have caught up.
+//  4. Within a session, each publisher may cause maxTurn of work per round. A round consists of the items that were queued when
+//     the round began. A stream cannot be reordered, so the leader defers the publisher's further items: it refuses them without
+//     examining them, until an item has rpc.PublishItem.Resumes. The router resends the deferred items behind the items of other
+//     publishers (storeclient/deferred.go).
 //
-// So an item waits for at most two turns of each other publisher in its stream. Rests spaces out the commands
-// that exceed MaxBatch nevertheless.
+// So an item waits for at most two turns of each other publisher in its stream. For example, publisher A has queued 100 messages
+// of 10 ms each, ahead of a message from B. After 5 messages, A has used maxTurn (50 ms), and the other 95 are deferred. B waits
+// for 50 ms of work instead of 1 s.
 //
-// Skipping the selectors of a costly message was rejected. If it is stored as though it matched, it evicts messages that do.
+// Cooldowns spaces out the commands that exceed MaxBatch despite these bounds.
+//
+// A rejected alternative was to skip the selectors of a costly message. If such a message were stored as though it matched, it
+// would evict messages that really match.
 package work
 
 import (
@@ -41,13 +47,13 @@ const (
 	listByte    = 4 * time.Nanosecond   // scanning or hashing a byte of a view's address list
 	addressByte = 16 * time.Nanosecond  // matching and storing a byte of a long address, in one view
 
-	shortAddress = 64 // bytes that the other estimates include
+	shortAddress = 64 // address bytes that the other estimates already include
 )
 
 // Times returns the work of n steps.
 func Times(n int, work time.Duration) time.Duration { return time.Duration(n) * work }
 
-// List returns the additional work of one pass over a view's address, if that is a list.
+// List returns the additional work of one pass over a view's address, or 0 if the address is not a list.
 func List(address string) time.Duration {
 	if !model.IsList(address) {
 		return 0
@@ -60,21 +66,23 @@ func Address(address string) time.Duration {
 	return Times(max(len(address)-shortAddress, 0), addressByte)
 }
 
-// Turns shares a session's part of the shard among its publishers. The zero value is ready for use.
+// Turns divides a session's share of the shard among the session's publishers (bounds 3 and 4 in the package comment). The zero
+// value is ready for use.
 type Turns struct {
-	roundEnd uint64                          // the number of the round's last item
-	work     map[rpc.Publisher]time.Duration // in this round
+	roundEnd uint64                          // the stream number of the round's last item
+	work     map[rpc.Publisher]time.Duration // each publisher's work in this round
 	deferred map[rpc.Publisher]bool
 	debt     time.Duration // the session's work that no quantum has covered yet
 }
 
-// StartQuantum begins a visit to the session, which pays off one quantum of its work.
+// StartQuantum begins the leader's round-robin visit to the session, and subtracts one quantum from the session's debt.
 func (t *Turns) StartQuantum() { t.debt = max(t.debt-quantum, 0) }
 
-// HasQuantum reports whether the visit may continue. A session that owes a whole quantum is passed over.
+// HasQuantum reports whether the visit may continue. A session whose debt is at least one quantum is skipped.
 func (t *Turns) HasQuantum() bool { return t.debt < quantum }
 
-// Defers reports whether the stream's next item has to wait for a later turn. lastQueued is the number of its last one.
+// Defers reports whether item, the next in the stream, must wait for a later turn. lastQueued is the stream number of the last
+// queued item, and inCooldown tells whether the item's publisher is in cooldown.
 func (t *Turns) Defers(item *rpc.PublishItem, lastQueued uint64, inCooldown bool) bool {
 	if item.StreamSeq > t.roundEnd {
 		// A new round begins, in which every publisher has a new turn.
@@ -87,11 +95,11 @@ func (t *Turns) Defers(item *rpc.PublishItem, lastQueued uint64, inCooldown bool
 	}
 	publisher := item.Publisher()
 	if item.Resumes {
-		// The router has gone back to the first deferred item, so taking this one reorders nothing.
+		// The router has gone back to the first deferred item, so accepting this item does not reorder the publisher's messages.
 		delete(t.deferred, publisher)
 	}
 	if item.Canceled {
-		return false // it costs nothing, and the router would not send it again
+		return false // a canceled item costs nothing, and the router would not resend it
 	}
 	if t.work[publisher] >= maxTurn || inCooldown {
 		t.StartDeferring(publisher)
@@ -99,7 +107,7 @@ func (t *Turns) Defers(item *rpc.PublishItem, lastQueued uint64, inCooldown bool
 	return t.deferred[publisher]
 }
 
-// StartDeferring defers a publisher's items until one has rpc.PublishItem.Resumes.
+// StartDeferring defers a publisher's items until an item has rpc.PublishItem.Resumes.
 func (t *Turns) StartDeferring(publisher rpc.Publisher) {
 	if t.deferred == nil {
 		t.deferred = map[rpc.Publisher]bool{}
@@ -122,7 +130,7 @@ func (t *Turns) Charge(item *rpc.PublishItem, work time.Duration) {
 	t.debt += work
 }
 
-// DeferredRefusal asks the router to send an item again after the publisher's rest, which may be 0.
+// DeferredRefusal returns a refusal that asks the router to resend an item after the publisher's cooldown, which may be 0.
 func DeferredRefusal(cooldown time.Duration) *pb.Refusal {
 	roundedUp := cooldown + time.Millisecond - 1
 	return &pb.Refusal{Reason: uint32(model.ReasonDeferred), RetryAfterMs: uint32(roundedUp.Milliseconds())}
