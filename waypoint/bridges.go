@@ -9,16 +9,18 @@ import (
 const (
 	// leaderlessTakeover is how long a shard may have no leader before this member runs the shard's broker rules.
 	leaderlessTakeover = 3 * time.Second
-	// handoverOverlap is how long a member keeps forwarding direct messages to a broker after the rule has moved, so that
-	// publishers have a bridge while the next member connects.
+	// handoverOverlap is how long a member keeps forwarding direct messages to a broker after the rule has moved to another
+	// member, so that publishers have a bridge while that member connects.
 	handoverOverlap = time.Second
 )
 
-// BridgeAssigner decides which bridges a member runs. A broker rule runs at the leader of its address's shard. So it is
-// close to the stored messages, and moves whenever a member fails, stalls or is drained.
+// BridgeAssigner decides which bridges a member runs. A bridge is one direction of a broker rule. A rule runs at the leader of
+// the shard that stores the rule's address, so the rule is close to the stored messages, and fails over with the leader when a
+// member fails, stalls or is drained.
 //
-// A member without a quorum cannot know who else runs a rule. It runs them all, because direct messages must flow without
-// a quorum (G9). That duplicates nothing that a queue or a subscription delivers, at either end.
+// A member without a quorum cannot know which other members run a rule, but direct messages must flow without a quorum (G9). So
+// when a shard has had no leader for leaderlessTakeover (3 s), the member runs all rules of that shard. Running a rule on several
+// members does not duplicate the messages that a queue or a subscription delivers, in Posthouse or at the broker.
 //
 // A BridgeAssigner is not safe for concurrent use.
 type BridgeAssigner struct {
@@ -53,7 +55,7 @@ func NewBridgeAssigner(w *Waypoint) *BridgeAssigner {
 	return &BridgeAssigner{w: w, shards: make([]shardAssignment, len(w.shards))}
 }
 
-// Assigned returns the bridges that this member must run now. It must be called a few times per second.
+// Assigned returns the bridges that this member must run now. Call Assigned a few times per second.
 func (a *BridgeAssigner) Assigned() (bridges []model.Bridge) {
 	now, state := time.Now(), a.w.cfg.Guard.State()
 	for i, s := range a.w.shards {

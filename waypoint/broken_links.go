@@ -9,14 +9,14 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Members that are all up may still be unable to replace each other. If b and c reach only a, then stopping a stops
-// the cluster. So each member reports its links to the others (raft.Link), and only voters that all reach each other
-// count towards the failures tolerated.
+// A cluster can be unable to survive a failure even though all members are up. For example, if members b and c can reach only
+// member a, stopping a stops the cluster. Each member therefore reports the state of its connections to the other members
+// (raft.Link), and only voters that all reach each other count toward the number of tolerated failures.
 
-// connectTime is how long a member that has just started or returned may take to connect to all others.
+// connectTime is how long a member that has just started or returned may take to connect to all other members.
 const connectTime = 15 * time.Second
 
-// brokenLink records that one running member cannot reach a port of another.
+// brokenLink records that a running member cannot reach a port of another running member.
 type brokenLink struct {
 	from, to   string
 	port       string // "Raft" or "router"
@@ -27,7 +27,7 @@ type brokenLink struct {
 func brokenLinks(reports []raft.Report) (broken []brokenLink) {
 	// The report of a member that is not live is out of date.
 	reports = slices.DeleteFunc(slices.Clone(reports), func(r raft.Report) bool { return !r.Live })
-	// A member has been up for at least as long as it has been in contact with any other member.
+	// Estimate each member's uptime, which is at least the member's longest contact with any other member.
 	upFor := map[string]time.Duration{}
 	for _, r := range reports {
 		for peer, link := range r.Links {
@@ -52,8 +52,8 @@ func brokenLinks(reports []raft.Report) (broken []brokenLink) {
 	return broken
 }
 
-// condition describes the link for operators. A link that is still connecting degrades the cluster too, so that a rolling
-// restart does not stop the next member before the previous one has reached all others.
+// condition describes the link for operators. A link that is still connecting also degrades the cluster, so that a rolling
+// restart does not stop the next member before the restarted member has connected to all other members.
 func (l brokenLink) condition() admin.Condition {
 	if l.connecting {
 		return admin.NotReady.Newf("node %s has not connected to the %s port of node %s yet", l.from, l.port, l.to)
@@ -61,8 +61,8 @@ func (l brokenLink) condition() admin.Condition {
 	return admin.LinkBroken.Newf("node %s cannot reach the %s port of node %s", l.from, l.port, l.to)
 }
 
-// largestConnected returns the size of the largest subset of nodes that all reach each other. The search is
-// exponential, but a cluster has at most seven members, apart from those that are leaving.
+// largestConnected returns the size of the largest subset of nodes that all reach each other. The search takes exponential time,
+// which is acceptable because a cluster has at most seven members, not counting members that are leaving.
 func largestConnected(nodes []string, broken []brokenLink) int {
 	without := func(node string) []string {
 		return slices.DeleteFunc(slices.Clone(nodes), func(n string) bool { return n == node })

@@ -16,17 +16,19 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// DescribeCluster fills in this member's view of the cluster, except for what only the node and its router know. It
-// does not block.
+// DescribeCluster fills c with this member's view of the cluster, except for the fields that only the node and its router know.
+// It does not block.
 func (w *Waypoint) DescribeCluster(c *admin.Cluster) { w.DescribeClusterWithRouters(c, nil) }
 
-// DescribeClusterWithRouters is like DescribeCluster, but does not call a member down if connected says that its router is up.
+// DescribeClusterWithRouters is like DescribeCluster, but also takes into account which members' routers are connected. If a
+// member's replicas do not report but its router is connected, the member's state is admin.MemberRefused instead of
+// admin.MemberDown.
 func (w *Waypoint) DescribeClusterWithRouters(c *admin.Cluster, connected map[string]bool) {
 	roster, _ := w.cfg.Raft.Roster()
 	groups := w.Groups()
 	refusals := w.cfg.Raft.Refusals()
 	for _, p := range roster.Nodes {
-		// The line is used only if the member's replicas are silent.
+		// memberState uses this text only if the member's replicas have stopped reporting.
 		if connected[p.Name] && refusals[p.Name] == "" {
 			refusals[p.Name] = fmt.Sprintf("node %s is running, but its replicas do not report from %s; see its log for the reason", p.Name, p.Address)
 		}
@@ -38,7 +40,7 @@ func (w *Waypoint) DescribeClusterWithRouters(c *admin.Cluster, connected map[st
 		c.AddConditions(replicasWarnings(roster, w.cfg.Raft.ConfiguredReplicas())...)
 	}
 	if problem := cmp.Or(w.JoinProblem(), w.removalProblem()); problem != "" {
-		c.Conditions = c.Warnings() // it is the cause of all other problems
+		c.Conditions = c.Warnings() // Keep only the warnings, because the missing membership causes all other problems.
 		c.AddConditions(admin.NotAMember.Newf("%s", problem))
 	}
 	if text := w.cfg.Raft.SecondCluster(); text != "" {
@@ -46,14 +48,14 @@ func (w *Waypoint) DescribeClusterWithRouters(c *admin.Cluster, connected map[st
 	}
 }
 
-// minReportedJump is the smallest jump of the clocks that is a condition. Time servers routinely make smaller corrections.
+// minReportedJump is the smallest clock jump that is reported as a condition. Time servers routinely make smaller corrections.
 const minReportedJump = 10 * time.Second
 
-// clockWarnings describes a forward jump of the clocks that has not taken effect yet.
+// clockWarnings returns a condition if the clocks have jumped forward, and the stored messages have not yet aged by the jump.
 func (w *Waypoint) clockWarnings() []admin.Condition {
 	var jump time.Duration
 	for _, g := range w.raftGroups() {
-		// A replica that follows no leader would not learn that the jump was canceled or has taken effect.
+		// Skip a replica without a leader, which would not learn that the jump was canceled or has taken effect.
 		if !g.Dormant() && g.Leadership().LeaderNode != "" {
 			jump = max(jump, time.Duration(g.Timeline().PendingAging())*time.Millisecond)
 		}
@@ -75,8 +77,8 @@ func (w *Waypoint) Leaving() bool {
 	return self.Leaving
 }
 
-// removalProblem describes why the cluster has stopped a replica of this node for good, or returns "". Such a node
-// cannot judge whether the others have a quorum, and must not be used for a recovery.
+// removalProblem describes why the cluster has permanently stopped a replica of this node, or returns "" if no replica was
+// stopped. Such a node cannot tell whether the other members have a quorum, and must not be used for a recovery.
 func (w *Waypoint) removalProblem() string {
 	for _, g := range w.raftGroups() {
 		if err := g.Err(); errors.Is(err, raft.ErrRemoved) {
@@ -142,7 +144,7 @@ func describeCluster(c *admin.Cluster, roster raft.Roster, groups []Group, refus
 	}
 }
 
-// leaderConditions describes the groups without a leader. Those with the same cause share a condition.
+// leaderConditions returns the conditions for the groups without a leader. Groups with the same cause share a condition.
 func leaderConditions(groups []admin.Group) (conditions []admin.Condition) {
 	cause := func(g admin.Group) string { return strings.TrimPrefix(g.Problem, g.Name) }
 	byCause := map[string][]uint32{}
@@ -158,7 +160,7 @@ func leaderConditions(groups []admin.Group) (conditions []admin.Condition) {
 		if len(ids) > 1 {
 			message += " (the same applies to " + groupNames(ids[1:]) + ")"
 		}
-		kind := admin.NotReady // an election is under way
+		kind := admin.NotReady // an election is in progress
 		if lacksQuorum(g) {
 			kind = admin.NoQuorum
 		}
@@ -167,8 +169,8 @@ func leaderConditions(groups []admin.Group) (conditions []admin.Condition) {
 	return conditions
 }
 
-// memberState returns a member's state and, unless that is healthy, what is wrong. groups holds those that depend on the
-// member. refusal is its line of raft.Node.Refusals, if any.
+// memberState returns a member's state and, if the state is unhealthy, the conditions that explain why. groups holds the groups
+// that depend on the member (see dependsOn). refusal is the member's line in raft.Node.Refusals, or "".
 func memberState(p raft.Peer, live bool, refusal string, groups []admin.Group) (admin.MemberState, []admin.Condition) {
 	var damage []admin.Condition
 	var joining, behind []string
@@ -178,7 +180,7 @@ func memberState(p raft.Peer, live bool, refusal string, groups []admin.Group) (
 		case r.Problem != "":
 			damage = append(damage, admin.ReplicaDamaged.Newf("the replica of %s on %s %s", g.Name, p.Name, r.Problem))
 		case r.Differs:
-			differs = true // see comparisonConditions
+			differs = true // comparisonConditions reports the condition
 		case !isLive || !r.Voter:
 			joining = append(joining, g.Name)
 		case r.CatchingUp:
@@ -238,11 +240,11 @@ func groupView(g Group) admin.Group {
 			replica.Replaced = slices.ContainsFunc(g.Reports, func(o raft.Report) bool { return o.Node == r.Node && o.Live })
 		}
 		if replica.Damaged && r.Node == out.Leader {
-			out.Leader = "" // it does not serve, and is trying to hand over
+			out.Leader = "" // A damaged leader does not serve, and is trying to transfer leadership.
 		}
 		if r.Voter {
 			out.Voters = append(out.Voters, r.Node)
-			// A voter with a full disk still answers, but a quorum that needs it cannot store messages.
+			// A voter with a full disk still responds, but a quorum that includes this voter cannot store messages.
 			isIntact := replica.Problem == "" && !r.Comparison.Differs
 			if r.Live && r.CaughtUp && isIntact && r.DiskLevel < storage.SpaceFull {
 				healthy = append(healthy, r.Node)
@@ -258,7 +260,7 @@ func groupView(g Group) admin.Group {
 	return out
 }
 
-// quorumProblem describes a leaderless group with the given replicas.
+// quorumProblem describes why a group with the given replicas has no leader. The text follows the group's name.
 func quorumProblem(replicas []admin.Replica) string {
 	var down, causes []string
 	voters, usable := 0, 0
@@ -295,7 +297,7 @@ func quorumProblem(replicas []admin.Replica) string {
 // failuresTolerated returns how many of the healthy voters can fail without the loss of the quorum.
 func failuresTolerated(healthy, voters int) int { return max(healthy-(voters/2+1), 0) }
 
-// lacksQuorum reports whether a group has no leader, and too few live and intact voters to elect one.
+// lacksQuorum reports whether a group has no leader, and too few live and intact voters to elect a leader.
 func lacksQuorum(g admin.Group) bool {
 	usable := 0
 	for _, r := range g.Replicas {
@@ -306,8 +308,9 @@ func lacksQuorum(g admin.Group) bool {
 	return g.Leader == "" && usable <= len(g.Voters)/2
 }
 
-// QuorumProblem describes the first group that has no quorum, with the remedy. It returns "" if there is none, or if
-// this node has no replicas. It does not block.
+// QuorumProblem describes the first group that has no quorum, with the remedy. If this node has not joined the cluster or was
+// removed, QuorumProblem describes that problem instead. The result is "" if every group has a quorum, or if this node has no
+// replicas. QuorumProblem does not block.
 func (w *Waypoint) QuorumProblem() string {
 	if problem := cmp.Or(w.JoinProblem(), w.removalProblem()); problem != "" {
 		return problem
@@ -323,8 +326,8 @@ func (w *Waypoint) QuorumProblem() string {
 	return ""
 }
 
-// JoinProblem describes why this node has not formed or joined a cluster. It returns "" once it has, or if it has no
-// replicas. It does not block.
+// JoinProblem describes why this node has not formed or joined a cluster. The result is "" once the node is part of a cluster, or
+// if the node has no replicas. JoinProblem does not block.
 func (w *Waypoint) JoinProblem() string {
 	if w.cfg.Raft == nil {
 		return ""
@@ -355,7 +358,8 @@ func joinProblem(name string, roster raft.Roster, s raft.JoinStatus, secure bool
 	}
 	text := fmt.Sprintf("the cluster has not formed: a new cluster needs ALL %d of its nodes at its first start, and there is "+
 		"no contact with %s", len(roster.Nodes), strings.Join(s.WaitingFor, ", "))
-	if secure || len(s.WaitingFor) > 1 || len(roster.Nodes) == 2 { // a single member with TLS only refuses a node that it does not know
+	// With TLS, an existing cluster of one member just refuses an unknown node, and so looks like one missing node.
+	if secure || len(s.WaitingFor) > 1 || len(roster.Nodes) == 2 {
 		text += "; to join an existing cluster instead, " + add
 	}
 	return text
@@ -388,7 +392,8 @@ func (w *Waypoint) ChangeMembers(ctx context.Context, req admin.ChangeMembersReq
 		Version: roster.Version, ToleratedBefore: before.FailuresTolerated, Replicas: roster.Replicas,
 		Moves: moveViews(w.cfg.Raft.Moves(roster)), Warnings: admin.Sentences(zoneWarnings(roster)),
 	}
-	// A new member has not been polled yet. It would seem to be down, and to block the shard's later moves too.
+	// A new member has not been polled yet, so the member would appear to be down. Do not report the move to that member as
+	// blocked, nor the later moves of the same shard.
 	unpolled := map[uint32]bool{}
 	for i, m := range change.Moves {
 		if unpolled[m.Shard] || slices.ContainsFunc(req.Add, func(p admin.Peer) bool { return p.Name == m.To }) {

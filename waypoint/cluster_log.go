@@ -12,15 +12,14 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// A change is logged when the state has been stable for logSettleTime, so that the elections of one failover share a
+// A change is logged once the state has been stable for logSettleTime, so that all elections of one failover appear in one log
 // line. A state that keeps changing is logged every logMaxDelay.
 const (
 	logSettleTime = 1500 * time.Millisecond
 	logMaxDelay   = 10 * time.Second
 )
 
-// clusterLog logs changes of the leaders and of the cluster's health, in one line for all groups. The monitor calls
-// sample.
+// clusterLog logs changes of the leaders and of the cluster's health. One log line covers all groups.
 type clusterLog struct {
 	log       *slog.Logger
 	leaderGap func(group uint32) time.Duration // see raft.Group.LeaderGap
@@ -36,7 +35,7 @@ type groupLeader struct {
 	term uint64
 }
 
-// sample takes this member's view of the cluster, once per sampleInterval.
+// sample records this member's view of the cluster. The monitor calls sample once per sampleInterval.
 func (l *clusterLog) sample(c admin.Cluster) {
 	l.sampleLeaders(c.Groups)
 	l.sampleHealth(c)
@@ -140,11 +139,12 @@ func groupNames(ids []uint32) string {
 
 // debouncer decides when to log a state that is sampled once per sampleInterval.
 type debouncer struct {
-	logged, last    string
-	stable, pending time.Duration // since the state last changed; since it first differed from logged
+	logged, last string
+	// stable is the time since the state last changed, and pending is the time since the state first differed from logged.
+	stable, pending time.Duration
 }
 
-// due takes a sample, and reports whether to log it.
+// due records a sample of the state, and reports whether the state should be logged now.
 func (d *debouncer) due(state string) bool {
 	if d.stable += sampleInterval; state != d.last {
 		d.last = state

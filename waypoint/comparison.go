@@ -10,8 +10,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// describeComparison adds the comparison of a group's replicas to its view. reports is parallel to view.Replicas, and
-// request is the Roster's Compare.
+// describeComparison adds the progress and the result of a group's replica comparison to view. reports[i] belongs to
+// view.Replicas[i]. request is raft.Roster.Compare, the latest comparison that an operator has requested.
 func describeComparison(view *admin.Group, reports []raft.Report, request uint64) {
 	live := 0
 	for _, r := range reports {
@@ -31,10 +31,11 @@ func describeComparison(view *admin.Group, reports []raft.Report, request uint64
 	}
 }
 
-// comparisonConditions describes the replicas that differ, with one condition for each set of nodes.
+// comparisonConditions returns the conditions for replicas whose state differs from the majority's. Groups in which the same
+// nodes differ share a condition.
 func comparisonConditions(groups []admin.Group) (conditions []admin.Condition) {
 	byNodes := map[string][]uint32{}
-	isInDoubt := false // advice to discard a copy needs a running majority of others
+	isInDoubt := false // Discarding a replica is safe advice only if a running majority of the voters agree with each other.
 	for _, g := range groups {
 		var nodes []string
 		agreeing := 0

@@ -19,13 +19,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// deadLetterPublisher publishes dead letters and requeued messages for the shard leaders on this node. It uses the
-// node's store client, so the target's policy, limits and pressure apply as they do to any publisher.
+// deadLetterPublisher publishes dead letters and requeued messages for the shard leaders on this node. The messages go through
+// the node's store client, so the policy, limits and pressure of the target address apply as for any other publisher.
 type deadLetterPublisher struct{ w *Waypoint }
 
-// DeadLetterAddress returns the dead-letter address for address, or "" if it has none. It consults the local replica of meta,
-// which is available as soon as a shard is. That replica may lag, so it also consults the policy that the store
-// client has acknowledged.
+// DeadLetterAddress returns the dead-letter address for address, or "" if there is none. It first consults the local replica of
+// meta, which is available as soon as a shard is. Because that replica may lag, the fallback is the policy that the store client
+// has acknowledged.
 func (m deadLetterPublisher) DeadLetterAddress(address string, cause model.Cause) string {
 	expired := isExpiry(cause)
 	if policy, _ := m.w.meta.machine.Policy(); policy != nil {
@@ -47,30 +47,32 @@ func (m deadLetterPublisher) IsDeadLetterAddress(address string) bool {
 	return policy != nil && policy.IsDeadLetterAddress(address)
 }
 
-// CheckDeadLetter keeps a user from reading an address through the dead letters of a backlog that it has set up (G13).
+// CheckDeadLetter returns an error if the message must not be dead-lettered from address to the address to. The check prevents a
+// user who may not receive from an address from reading its messages anyway, as the dead letters of a backlog that the user has
+// set up (G13).
 func (m deadLetterPublisher) CheckDeadLetter(cur *shard.Cursor, address, to string, cause model.Cause) error {
 	guard := m.w.cfg.Guard
 	user := cur.Payer // the owner of a subscription, or the creator of a queue
 	if cur.BoundQueue != "" {
-		user = cur.Owner // it has chosen the bindings
+		user = cur.Owner // the owner chose the bindings
 	}
 	isQueue := cur.Owner == model.QueueOwner
 	switch {
 	case user == auth.Anonymous, user == model.BridgeUser, user == model.QueueOwner:
-		return nil // these are not users, and have no roles to lose
+		return nil // These names are not users, and so have no roles that could be revoked.
 	case !guard.Required() && guard.UserID(user) == "":
-		return nil // without logins, an operator may invent an owner
+		return nil // Without logins, an operator may name an owner that is not a user.
 	case isQueue && !m.creatorCanCause(cur, cause):
 		return nil
 	case !m.hasLease():
-		// This node may have missed a change of the roles. Either decision could be wrong, and neither can be undone.
+		// This node may have missed a change of the roles. Allowing and denying could both be wrong, and neither can be undone.
 		return errNoLease
 	}
 	permissions := guard.User(user)
 	owner, source := cur.RuleKey(address)
 	queue := model.DeadLetterQueue(to, owner, source)
-	// A user's own queue counts even while the user is removed or has no roles, because it may return with only that.
-	// That includes the dead-letter queue of a queue that the user has bound.
+	// The user's own dead-letter queue counts as readable even while the user is removed or has no roles, because the user may
+	// return with permission for only that queue. The same applies to the dead-letter queue of a queue that the user has bound.
 	isOwn := !isQueue && queue != to
 	mayReadQueue := isOwn || permissions.Check(auth.Receive, queue) == nil
 	if mayReadQueue && permissions.Check(auth.Receive, address) != nil {
@@ -79,10 +81,10 @@ func (m deadLetterPublisher) CheckDeadLetter(cur *shard.Cursor, address, to stri
 	return nil
 }
 
-// creatorCanCause reports whether the creator of a queue can bring about a dead letter alone.
+// creatorCanCause reports whether the creator of a queue can cause such a dead letter without help from another user.
 func (m deadLetterPublisher) creatorCanCause(queue *shard.Cursor, cause model.Cause) bool {
 	if !isExpiry(cause) {
-		return false // it takes a consumer or an operator
+		return false // the other causes need a consumer or an operator
 	}
 	// The creator may merely have been the first to use a queue that the policy declares.
 	s := m.w.meta.machine.Named(&pb.SubscriptionRef{Id: queue.Sub})
@@ -93,7 +95,8 @@ func isExpiry(cause model.Cause) bool {
 	return cause == model.CauseExpired || cause == model.CauseMaxAge
 }
 
-// hasLease reports whether this node has every change of the users and roles that meta has confirmed.
+// hasLease reports whether the store client has a lease, which means that this node knows every change of the users and roles
+// that meta has confirmed.
 func (m deadLetterPublisher) hasLease() bool {
 	select {
 	case <-m.w.clientReady:
@@ -110,8 +113,8 @@ var (
 	errOutcomeUnknown = errors.New("the outcome of the publish is unknown")
 )
 
-// Move publishes the letters concurrently, and returns the error of each one. When ctx ends, the unfinished publishes
-// are canceled and their outcome is unknown.
+// Move publishes the letters concurrently, and returns one error for each letter, which is nil on success. When ctx is done, the
+// unfinished publishes are canceled, and their error is errOutcomeUnknown.
 func (m deadLetterPublisher) Move(ctx context.Context, letters []leader.MovedMessage) []error {
 	errs := make([]error, len(letters))
 	for i := range errs {
@@ -122,7 +125,8 @@ func (m deadLetterPublisher) Move(ctx context.Context, letters []leader.MovedMes
 	case <-ctx.Done():
 		return errs
 	}
-	results := make(chan publishResult, 2*len(letters)) // a letter may get two results, if its tail fails while it is being refused
+	// A letter gets two results if reading its tail fails while the publish is being refused.
+	results := make(chan publishResult, 2*len(letters))
 	pending := make(map[int]bool, len(letters))
 	for i := range letters {
 		l := &letters[i]
@@ -133,7 +137,8 @@ func (m deadLetterPublisher) Move(ctx context.Context, letters []leader.MovedMes
 		p := store.Publish{Address: l.Address, Payload: l.Payload, Key: &l.Key, TargetSub: l.TargetSub, User: l.User,
 			DeadLetterOf: l.DeadLetterOf, Receipt: receipt{i, results}, Cancel: ctx.Done()}
 		if l.DeadLetterOf != 0 {
-			// Without the queue, the letter might match only its own subscription, and be committed for no one.
+			// Require the queue. Without the queue, the letter might match only the subscription that the letter came from, and
+			// be committed without being stored for any subscription.
 			p.Type = store.QueueType
 		}
 		if l.Tail != nil {
@@ -156,7 +161,8 @@ func (m deadLetterPublisher) Move(ctx context.Context, letters []leader.MovedMes
 	return errs
 }
 
-// rewordForRequeue replaces errors that were written for publishers, if the letter is requeued for one subscription.
+// rewordForRequeue replaces an error that is worded for publishers with errTargetGone, if the letter is being requeued for one
+// subscription that no longer accepts the letter.
 func rewordForRequeue(l *leader.MovedMessage, err error) error {
 	refusal, _ := errors.AsType[*amqp.Error](err)
 	if l.TargetSub != 0 && (err == errNotStored || (refusal != nil && refusal.Condition == amqp.ErrCondNotFound)) {
@@ -165,7 +171,7 @@ func rewordForRequeue(l *leader.MovedMessage, err error) error {
 	return err
 }
 
-// publishResult is the result of the letter at index.
+// publishResult is the result of publishing letters[index] in Move.
 type publishResult struct {
 	index int
 	err   error
@@ -179,8 +185,8 @@ type receipt struct {
 
 func (r receipt) Done(result store.Result) { r.results <- publishResult{r.index, resultError(result)} }
 
-// tailReader reports a read error as the result of its publish, because the store client reports none for an aborted
-// message. Reading fails if the source message is dropped meanwhile.
+// tailReader reads the tail of a large letter, and reports a read error as the result of the letter's publish, because the store
+// client reports no result for an aborted message. A read fails if the source message is dropped during the move.
 type tailReader struct {
 	store.Tail
 	receipt receipt
@@ -194,8 +200,9 @@ func (r tailReader) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// queuePayer returns the user to charge if the letter creates a queue, or "". Whoever pays for a queue also pays for its
-// dead-letter queue, or a user could leave any number of them behind. Meta charges no one for a fixed one, or for the user's own.
+// queuePayer returns the user to charge if the letter creates a queue, or "" for no user. The user who pays for a queue also pays
+// for its dead-letter queue. Otherwise a user could leave any number of dead-letter queues behind. Meta charges no user for a
+// dead-letter queue with a fixed address, or for the user's own dead-letter queue.
 func queuePayer(l *leader.MovedMessage) string {
 	payer := strings.TrimPrefix(l.User, rpc.MovedFor)
 	isRequeued := l.DeadLetterOf == 0 // an operator has chosen the address
@@ -205,7 +212,8 @@ func queuePayer(l *leader.MovedMessage) string {
 	return payer
 }
 
-// admit waits until a publish to address may proceed, or returns the reason why it may not.
+// admit waits until a publish to address may proceed, or returns the reason for refusing the publish. If the address needs a
+// queue that does not exist yet, admit has the queue created and charged to payer.
 func (m deadLetterPublisher) admit(ctx context.Context, address, payer string) error {
 	for {
 		admission := m.w.client.Admit(address)
@@ -217,7 +225,7 @@ func (m deadLetterPublisher) admit(ctx context.Context, address, payer string) e
 			return nil
 		case store.Reject:
 			if _, isFullSubscription := admission.Err.Info["subscription"]; isFullSubscription {
-				return nil // only the leader knows whether that subscription is to get the message
+				return nil // Only the shard's leader knows whether the full subscription would receive the message.
 			}
 			return admission.Err
 		case store.Direct:

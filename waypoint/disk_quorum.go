@@ -7,17 +7,19 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// disks returns a function that reports the disks of a shard's members, also if this node is not one of them.
+// disks returns a function that reports the disks of a shard's members. The function also works for a shard that this node does
+// not store.
 func (w *Waypoint) disks() func(*shardReplica) []raft.Report {
 	if w.isPlaced() {
 		return func(s *shardReplica) []raft.Report { return s.group.Survey() }
 	}
-	// All groups have the same disks. One reading keeps the shards from becoming short at different moments.
+	// Without placement, all groups have the same disks. Use one reading for all shards, so that the shards run low on space at
+	// the same moment.
 	reports := w.meta.group.Reports()
 	return func(*shardReplica) []raft.Report { return reports }
 }
 
-// hasDiskPressure reports whether a quorum of a shard is short of disk.
+// hasDiskPressure reports whether a shard's quorum is low on disk space (spaceShort).
 func (w *Waypoint) hasDiskPressure(shard uint32) bool {
 	select {
 	case <-w.clientReady:
@@ -25,18 +27,18 @@ func (w *Waypoint) hasDiskPressure(shard uint32) bool {
 		return false // meta's leader starts before the shards are open
 	}
 	if int(shard) > len(w.shards) {
-		return false // see checkShards
+		return false // Config.Shards is wrong; see checkShards
 	}
 	return quorumSpaceOf(w.disks()(w.shards[shard-1])) == spaceShort
 }
 
-// quorumFree returns the free bytes that a majority of the voters reach. A voter that is not live has none.
+// quorumFree returns the free bytes that a majority of the voters have at least. A voter that is not live counts as 0.
 func quorumFree(reports []raft.Report) int64 {
 	return quorumValue(reports, 0, func(r raft.Report) int64 { return r.DiskFree })
 }
 
-// quorumValue returns the highest value that a majority of the voters reach. A voter that is not live has the value
-// absent, which is also the result if no voter is known.
+// quorumValue returns the highest value that a majority of the voters reach. For example, the result for three voters with 10, 40
+// and 70 is 40. A voter that is not live counts as absent, which is also the result if no voter is known.
 func quorumValue(reports []raft.Report, absent int64, value func(raft.Report) int64) int64 {
 	var values []int64
 	for _, r := range reports {
@@ -54,17 +56,18 @@ func quorumValue(reports []raft.Report, absent int64, value func(raft.Report) in
 	return values[(len(values)-1)/2]
 }
 
-// quorumSpace says whether a quorum has disk space.
+// quorumSpace says whether a quorum of a shard's voters has enough disk space. A shard with spaceShort is called a short shard.
 type quorumSpace int
 
 const (
-	spaceUnknown quorumSpace = iota // it depends on members that are not live
+	spaceUnknown quorumSpace = iota // the answer depends on voters that are not live
 	spaceSufficient
 	spaceShort
 )
 
-// quorumSpaceOf classifies the voters' disks. A disk is short from disk.warn on, which leaves the space down to
-// disk.low for the log, for dropped messages that are not deleted yet, and for the other backlogs.
+// quorumSpaceOf classifies the voters' disks. A disk counts as short as soon as it reaches disk.warn. That leaves the space
+// between disk.warn and disk.low for the Raft log, for dropped messages that are not deleted yet, and for the backlogs that may
+// still grow.
 func quorumSpaceOf(reports []raft.Report) quorumSpace {
 	var voters, live, ample, aboveLow int
 	for _, r := range reports {
@@ -89,17 +92,17 @@ func quorumSpaceOf(reports []raft.Report) quorumSpace {
 	case live < quorum:
 		return spaceUnknown
 	case live-ample > voters-quorum:
-		// Every quorum has a short disk, whatever the absent members have.
+		// Every possible quorum includes a short disk, however much space the absent voters have.
 		return spaceShort
 	case aboveLow < quorum:
-		// An absent member may have space, but without it all publishers are throttled.
+		// An absent voter may have space, but all publishers are throttled until that voter returns.
 		return spaceShort
 	}
 	return spaceUnknown
 }
 
-// quorumVolume returns the size in bytes that the volumes of a majority of the voters reach. It leaves out the voters
-// whose volume is unknown, and returns 0 if all are.
+// quorumVolume returns the volume size in bytes that a majority of the voters have at least. It ignores voters whose volume size
+// is unknown, and returns 0 if no size is known.
 func quorumVolume(reports []raft.Report) uint64 {
 	var sizes []int64
 	for _, r := range reports {
@@ -114,7 +117,7 @@ func quorumVolume(reports []raft.Report) uint64 {
 	return uint64(sizes[(len(sizes)-1)/2])
 }
 
-// smallerVolume returns the smaller of two sizes, of which 0 means unknown.
+// smallerVolume returns the smaller of two sizes. A size of 0 means unknown, and is ignored.
 func smallerVolume(a, b uint64) uint64 {
 	if a == 0 || b == 0 {
 		return max(a, b)
@@ -122,7 +125,7 @@ func smallerVolume(a, b uint64) uint64 {
 	return min(a, b)
 }
 
-// volume returns the smallest quorumVolume of any shard. Only a node with replicas may call it.
+// volume returns the smallest quorumVolume of any shard. The node must have replicas.
 func (w *Waypoint) volume() (size uint64) {
 	disksOf := w.disks()
 	for _, s := range w.shards {

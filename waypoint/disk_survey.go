@@ -22,49 +22,57 @@ import (
 const (
 	// surveyInterval is how often the disks are checked.
 	surveyInterval = 200 * time.Millisecond
-	// surveyTimePerFeed spaces out the measurements while the disks are short: with 100,000 topics they are 1 s apart.
+	// surveyTimePerFeed limits how often the backlogs are measured while disk space is low. With 100,000 feeds, the measurements
+	// are 1 s apart.
 	surveyTimePerFeed = 10 * time.Microsecond
-	// idleSurveyInterval is how often the backlogs are measured otherwise.
+	// idleSurveyInterval is how often the backlogs are measured while no shard is short.
 	idleSurveyInterval = 5 * time.Second
 	// comparisonRequestTimeout bounds the wait for another member's comparison.
 	comparisonRequestTimeout = time.Second
-	// reclaimTime is how long the disks may take to return the space of deleted messages.
+	// reclaimTime is how long the disks may take to reclaim the space of deleted messages.
 	reclaimTime = 10 * time.Second
 )
 
-// diskSurveyor decides which backlogs stop growing while a quorum of their shard's voters is short of disk (G15).
+// diskSurveyor decides which backlogs stop growing while a quorum of their shard's voters is low on disk space (G15). A shard's
+// leader cannot decide alone, because all replicas on a member share one volume. Every surveyInterval, the surveyor:
 //
-// A member's replicas share its volume, so it compares their backlogs with each other. It leaves out the shards whose
-// quorum has space, because those are never limited. The result is a single size, and the leader of each short shard
-// limits its backlogs that have reached it.
+//  1. Classifies the disks of each shard (quorumSpaceOf).
+//  2. Compares the backlogs in this member's replicas, if some shard is short. Shards whose quorum has space are left out,
+//     because their backlogs are never limited. The result is a single size, the threshold (largestBacklogs).
+//  3. Passes the threshold to the leader of each short shard, which limits the backlogs that have reached the threshold.
 //
-// A leader uses the comparison of its own node, with one exception. If the shards are placed and its own disk has
-// space, then the short disks hold other shards than it does, and it asks one of those members.
+// For example, a volume of 100 GiB holds backlogs of 50, 20, 6 and 4 GiB on four addresses. The two largest are needed to cover
+// three quarters of the 80 GiB, so the threshold is 20 GiB, and the two small backlogs may keep growing.
 //
-// A limit can drop messages, so the surveyor gives no result when it is in doubt. The limits then stay as they are.
+// A leader uses the comparison of its own node, with one exception. If the shards are placed and the leader's own disk has space,
+// the short disks belong to members that store a different set of shards. The surveyor then requests the comparison of such a
+// member.
+//
+// A limit can drop messages, so the surveyor gives no result when it is in doubt. The existing limits then stay unchanged.
 type diskSurveyor struct {
-	latest atomic.Pointer[comparison] // nil while no shard of this node is short, or one of them is behind
+	// latest is nil while no shard of this node is short, or while the replica of a short shard has not caught up.
+	latest atomic.Pointer[comparison]
 
-	// The other fields belong to run.
+	// Only the goroutine of run uses the remaining fields.
 	w           *Waypoint
 	low, warn   int64 // disk.low and disk.warn
 	full        int64 // the free bytes below which publishes are refused
 	measured    time.Time
-	feeds       int // at that time
+	feeds       int // the number of feeds at the last measurement
 	backlogs    reclaimTracker
-	recoverable reclaimTracker // of dropped messages
+	recoverable reclaimTracker // tracks the recoverable dropped messages
 	drops       dropAllocator
 }
 
 // comparison is the result of comparing the backlogs on one member's volume. It is immutable.
 type comparison struct {
-	survey *leader.DiskSurvey // nil while space is about to return
+	survey *leader.DiskSurvey // nil while disk space is about to be reclaimed
 	share  *leader.DiskShare  // nil unless one user has most of the bytes
 }
 
-// diskLimits is what the surveyor tells the leader of one shard.
+// diskLimits holds the surveyor's results for the leader of one shard.
 type diskLimits struct {
-	survey  atomic.Pointer[leader.DiskSurvey]    // nil while in doubt
+	survey  atomic.Pointer[leader.DiskSurvey]    // nil while the surveyor is in doubt
 	share   atomic.Pointer[leader.DiskShare]     // nil unless one user is about to fill the disks
 	uploads atomic.Pointer[leader.UploadSpace]   // nil without uploads, or while the free space is unknown
 	drops   atomic.Pointer[leader.DropAllowance] // nil until the first survey
@@ -104,8 +112,8 @@ func (d *diskSurveyor) run(ctx context.Context, w *Waypoint) {
 	})
 }
 
-// selectShards returns the replicas that their shards count on. It clears the limits of the others, which are dormant,
-// still moving here, or about to be discarded.
+// selectShards returns the replicas that their shards depend on. It clears the limits of the other replicas, which are dormant,
+// still moving to this node, or about to be discarded.
 func (d *diskSurveyor) selectShards() (shards []surveyedShard) {
 	disksOf := d.w.disks()
 	for _, s := range d.w.shards {
@@ -122,8 +130,7 @@ func (d *diskSurveyor) selectShards() (shards []surveyedShard) {
 	return shards
 }
 
-// uploadSpace compares the bytes of unfinished large messages on this node with the space that is left on a shard's
-// disks.
+// uploadSpace pairs used, the bytes of unfinished large messages on this node, with the space that is left on a shard's disks.
 func (d *diskSurveyor) uploadSpace(used uint64, disks []raft.Report) *leader.UploadSpace {
 	if used == 0 {
 		return nil
@@ -132,13 +139,14 @@ func (d *diskSurveyor) uploadSpace(used uint64, disks []raft.Report) *leader.Upl
 	case free > d.low:
 		return &leader.UploadSpace{Used: used, Free: uint64(free - d.low)}
 	case free > d.full:
-		// Publishers are throttled already, but the disks can still be kept from filling up.
+		// Publishers are already throttled, but limiting uploads can still keep the disks from filling up.
 		return &leader.UploadSpace{Used: used, Free: uint64(free - d.full)}
 	}
 	return nil // the free space is unknown, or the full disks refuse all uploads
 }
 
-// limit passes a comparison, which may be nil, to a shard's leader if the shard is short.
+// limit updates the diskLimits of a shard. The comparison c, which may be nil, applies only if the shard is short. The share in c
+// applies only once the quorum's free space is less than halfway between disk.low and disk.warn.
 func (d *diskSurveyor) limit(s surveyedShard, c *comparison) {
 	switch {
 	case s.space == spaceSufficient:
@@ -158,7 +166,7 @@ func (d *diskSurveyor) limit(s surveyedShard, c *comparison) {
 	}
 }
 
-// comparisonFor returns the comparison that applies to a shard, or nil. asked caches the answers of other members.
+// comparisonFor returns the comparison that applies to a shard, or nil. asked caches the responses of other members, by node.
 func (d *diskSurveyor) comparisonFor(ctx context.Context, s surveyedShard, asked map[string]*comparison) *comparison {
 	if s.space != spaceShort {
 		return nil
@@ -183,7 +191,7 @@ func (d *diskSurveyor) comparisonFor(ctx context.Context, s surveyedShard, asked
 	return nil
 }
 
-// requestComparison returns another member's comparison, or nil if it has none or does not respond.
+// requestComparison returns another member's comparison, or nil if the member has no comparison or does not respond.
 func (d *diskSurveyor) requestComparison(ctx context.Context, node string, group uint32) *comparison {
 	ctx, cancel := context.WithTimeout(ctx, comparisonRequestTimeout)
 	defer cancel()
@@ -202,7 +210,7 @@ func (d *diskSurveyor) requestComparison(ctx context.Context, node string, group
 	return c
 }
 
-// wrapHandler returns a handler that answers the requests of ask, and passes all others to next.
+// wrapHandler returns a handler that serves the requests of requestComparison, and passes all other requests to next.
 func (d *diskSurveyor) wrapHandler(next rpc.Handler) rpc.Handler {
 	return func(from string, req proto.Message, reply func(proto.Message, error)) {
 		if _, ok := req.(*pb.DiskSurveyRequest); !ok {
@@ -226,18 +234,19 @@ func (d *diskSurveyor) wrapHandler(next rpc.Handler) rpc.Handler {
 	}
 }
 
-// compare returns the next value of latest.
+// compare compares the backlogs on this node's volume, and returns the next value of diskSurveyor.latest.
 func (d *diskSurveyor) compare(shards []surveyedShard, now time.Time) *comparison {
 	isShort := func(s surveyedShard) bool { return s.space == spaceShort }
 	isBehind := func(s surveyedShard) bool { return isShort(s) && !s.group.CaughtUp() }
 	switch age := now.Sub(d.measured); {
 	case !slices.ContainsFunc(shards, isShort):
 		if age >= idleSurveyInterval {
-			d.measure(shards, now) // for the reclaimTracker: meta may purge a removed backlog before this node sees the shortage
+			// Keep the reclaimTracker current, because meta may purge a removed backlog before this node notices the shortage.
+			d.measure(shards, now)
 		}
 		return nil
 	case slices.ContainsFunc(shards, isBehind):
-		return nil // that replica may lack the largest backlog
+		return nil // the lagging replica may lack the largest backlog
 	case age < time.Duration(d.feeds)*surveyTimePerFeed:
 		return d.latest.Load()
 	}
@@ -245,7 +254,7 @@ func (d *diskSurveyor) compare(shards []surveyedShard, now time.Time) *compariso
 	var occupied, volume uint64
 	for _, s := range shards {
 		if s.isCompared() {
-			size, _, _ := s.state.DiskUsage() // it fails only if the store is closing or has failed
+			size, _, _ := s.state.DiskUsage() // DiskUsage fails only if the store is closing or has failed.
 			occupied += uint64(size)
 			volume = smallerVolume(volume, quorumVolume(s.disks))
 		}
@@ -254,21 +263,23 @@ func (d *diskSurveyor) compare(shards []surveyedShard, now time.Time) *compariso
 	if threshold == 0 {
 		return &comparison{survey: noShortage}
 	}
-	// A share drops nothing, so it need not wait for reclaimed space.
+	// A share drops no messages, so the share applies even while space is being reclaimed.
 	c := &comparison{share: d.shareOf(majorityUser(feeds), shards)}
-	// No backlog must pay for one that is gone, or for kept messages whose space has not returned yet (G17).
+	// Do not limit a backlog because of space that is about to be reclaimed from a deleted backlog, or from recoverable messages
+	// (G17).
 	if !reclaiming && !d.erasingMayEndShortage(shards) {
 		c.survey = &leader.DiskSurvey{Threshold: threshold}
 	}
 	return c
 }
 
-// isCompared reports whether the shard's backlogs are compared. Those of an unclear shard are, or else the restart of
-// one of its voters would make smaller backlogs the largest.
+// isCompared reports whether the shard's backlogs take part in the comparison. A shard with spaceUnknown takes part, because
+// otherwise the restart of one of its voters would make smaller backlogs appear to be the largest.
 func (s surveyedShard) isCompared() bool { return s.space != spaceSufficient }
 
-// shareOf divides a thirty-second of the space between disk.warn and disk.low among a user's backlogs. It returns nil for a
-// name without a login. The parts shrink as the user adds backlogs, so that even 100,000 take under half of that space.
+// shareOf divides 1/32 of the space between disk.warn and disk.low equally among a user's backlogs. It returns nil if user is not
+// the name of a login. Each backlog's part shrinks as the user adds backlogs, so a user who creates and fills 100,000 backlogs
+// one after another takes (1 + 1/2 + ... + 1/100,000)/32 of that space, which is under half.
 func (d *diskSurveyor) shareOf(user string, shards []surveyedShard) *leader.DiskShare {
 	if !account.IsUser(user) {
 		return nil
@@ -296,7 +307,7 @@ func majorityUser(feeds []shard.FeedSize) string {
 	return ""
 }
 
-// measure returns the topics to compare, and whether this node's disk is about to regain space.
+// measure returns the feeds to compare, and whether this node's disk is about to reclaim space.
 func (d *diskSurveyor) measure(shards []surveyedShard, now time.Time) (compared []shard.FeedSize, reclaiming bool) {
 	var total shard.FeedSize
 	d.measured = now
@@ -311,7 +322,7 @@ func (d *diskSurveyor) measure(shards []surveyedShard, now time.Time) (compared 
 		for _, t := range feeds {
 			total.Needed += t.Needed
 			if isStopped {
-				total.Needed += t.Removed // nothing can purge it, so its space is not about to return
+				total.Needed += t.Removed // A stopped shard cannot purge these bytes, so their space is not about to be reclaimed.
 			} else {
 				total.Removed += t.Removed
 			}
@@ -320,10 +331,12 @@ func (d *diskSurveyor) measure(shards []surveyedShard, now time.Time) (compared 
 	return compared, d.backlogs.observe(total.Needed, total.Removed, now)
 }
 
-// largestBacklogs returns the highest size such that the backlogs of at least that size hold three quarters of the stored
-// bytes. It returns 0 if messages occupy under a tenth of the volume, because limiting them would not help. It sorts topics.
+// largestBacklogs returns the highest size such that the backlogs of at least that size hold three quarters of the stored bytes.
+// The result is 0 if messages occupy less than a tenth of the volume, because limiting backlogs would then not help.
+// largestBacklogs sorts feeds in place.
 //
-// occupied is an upper bound on the disk space of all messages. The topics may add up to more, because they share payloads.
+// occupied is an upper bound on the disk space of all messages. The sizes of the feeds may add up to more, because feeds share
+// payloads.
 func largestBacklogs(feeds []shard.FeedSize, occupied, volume uint64) (threshold uint64) {
 	var stored, chosen uint64
 	for _, t := range feeds {
@@ -342,7 +355,7 @@ func largestBacklogs(feeds []shard.FeedSize, occupied, volume uint64) (threshold
 	return 0
 }
 
-// watchRecoverable follows the size of the dropped messages that are kept.
+// watchRecoverable updates diskSurveyor.recoverable with the size of the recoverable dropped messages.
 func (d *diskSurveyor) watchRecoverable(shards []surveyedShard, now time.Time) {
 	bytes := d.drops.recoverableBytes
 	for _, s := range shards {
@@ -350,17 +363,17 @@ func (d *diskSurveyor) watchRecoverable(shards []surveyedShard, now time.Time) {
 			continue
 		}
 		if quorumFree(s.disks) >= d.warn {
-			// A disk counts as short until it is well above disk.warn. It might never have become short without the kept
-			// messages, so their peak stays.
+			// A disk counts as short until its free space is well above disk.warn. Without the recoverable messages, the disk
+			// might never have become short, so keep their recorded peak.
 			return
 		}
-		bytes = 0 // they count as erased, or a shard that cannot erase them would delay the disk limits forever
+		bytes = 0 // Count the messages as erased. Otherwise a shard that cannot erase them would delay the disk limits forever.
 	}
 	d.recoverable.observe(bytes, 0, now)
 }
 
-// erasingMayEndShortage reports whether the messages that were kept until recently take all the space that the short shards
-// lack. That can happen when another program fills the disks at once.
+// erasingMayEndShortage reports whether the messages that were recoverable until recently occupy at least as much space as every
+// short shard lacks. That can happen when another program suddenly fills the disks.
 func (d *diskSurveyor) erasingMayEndShortage(shards []surveyedShard) bool {
 	staysShort := func(s surveyedShard) bool {
 		return s.space == spaceShort && quorumFree(s.disks)+int64(d.recoverable.peak) < d.warn
@@ -368,14 +381,17 @@ func (d *diskSurveyor) erasingMayEndShortage(shards []surveyedShard) bool {
 	return d.recoverable.peak > 0 && !slices.ContainsFunc(shards, staysShort)
 }
 
-// reclaimTracker recognizes the time between the deletion of many messages and the return of their disk space.
+// reclaimTracker detects the period between the deletion of many messages and the reclaiming of their disk space. For example, if
+// the needed bytes fall from a peak of 100 GiB to under 90 GiB, the tracker reports for the next 10 s (reclaimTime) that space is
+// being reclaimed.
 type reclaimTracker struct {
 	peak uint64    // the most bytes that were stored
-	fell time.Time // since when much less than peak is needed; zero if it is not
+	fell time.Time // when the stored bytes fell a tenth below peak, or zero
 }
 
-// observe reports whether the needed bytes have fallen a tenth below their peak within the last reclaimTime. Removed
-// subscriptions count as deleted, because meta purges them when a disk is short.
+// observe records a measurement, and reports whether the needed bytes have fallen a tenth below their peak within the last
+// reclaimTime. The bytes of removed subscriptions count as deleted, because meta purges these subscriptions when disk space is
+// low.
 func (r *reclaimTracker) observe(needed, removed uint64, now time.Time) (reclaiming bool) {
 	if !r.fell.IsZero() && now.Sub(r.fell) >= reclaimTime {
 		*r = reclaimTracker{}

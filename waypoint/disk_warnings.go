@@ -12,7 +12,8 @@ import (
 
 const remedyOneFullDisk = "free space or enlarge it, for which you may restart this node but no other"
 
-// diskConditions describes the disks that are short of space, and what that does to the shards.
+// diskConditions returns the conditions for disks that are low on space, and for the shards whose publishes are therefore stopped
+// or throttled.
 func diskConditions(roster raft.Roster, groups []Group) []admin.Condition {
 	stopped := pressureConditions(groups, rpc.LevelFull, admin.CannotStore, "stopped")
 	conditions := slices.Concat(stopped, pressureConditions(groups, rpc.LevelLow, admin.DiskLow, "throttled"))
@@ -25,7 +26,8 @@ func diskConditions(roster raft.Roster, groups []Group) []admin.Condition {
 	return conditions
 }
 
-// pressureConditions names the shards whose disk pressure is at a level, and the voters that cause it.
+// pressureConditions returns a condition that names the shards whose disk pressure equals level, and the voters that cause the
+// pressure. It returns nil if there are no such shards.
 func pressureConditions(groups []Group, level rpc.Level, kind admin.ConditionKind, effect string) []admin.Condition {
 	var shards []uint32
 	var nodes []string
@@ -52,9 +54,9 @@ func pressureConditions(groups []Group, level rpc.Level, kind admin.ConditionKin
 		groupNames(shards), effect, strings.Join(slices.Compact(nodes), ", "))}
 }
 
-// memberDiskWarnings describes a member that has no room for what it has yet to copy, or whose disk is short of space.
-// A replica that is moving there does not count, because the move reports its own obstacle. canStore is false if full disks
-// have stopped the publishes to some shard.
+// memberDiskWarnings returns a condition if a member has no room for the data that its replicas have yet to copy, or if the
+// member's disk is low on space. A replica that is moving to the member does not count, because the move itself reports why it is
+// blocked. canStore is false if full disks have stopped the publishes to some shard.
 func memberDiskWarnings(roster raft.Roster, groups []Group, node string, canStore bool) []admin.Condition {
 	var disk raft.Report
 	var incomplete []uint32
@@ -79,8 +81,8 @@ func memberDiskWarnings(roster raft.Roster, groups []Group, node string, canStor
 			node, groupNames(incomplete), (needed+mib-1)/mib)
 		return []admin.Condition{c.WithRemedy("enlarge its volume, or run `posthouse cluster replace %s NEW=HOST`", node)}
 	case disk.DiskLevel == storage.SpaceFull && canStore:
-		// Stopping another member could stop all publishing. Once it has stopped anyway, restarts are allowed again, so that
-		// the volumes can be enlarged.
+		// Degrade the cluster, because stopping another member could stop all publishing. Once publishing has stopped anyway, the
+		// next case allows restarts again, so that operators can enlarge the volumes.
 		c := admin.NotReady.Newf("the disk of node %s is full, so it cannot take over from a member that fails", node)
 		return []admin.Condition{c.WithRemedy("%s", remedyOneFullDisk)}
 	case disk.DiskLevel == storage.SpaceFull:
@@ -92,7 +94,7 @@ func memberDiskWarnings(roster raft.Roster, groups []Group, node string, canStor
 	return nil
 }
 
-// bytesToCopy estimates how much a replica has to grow to catch up with the others.
+// bytesToCopy estimates how much a replica has to grow to catch up with the group's other replicas.
 func bytesToCopy(g Group, replica raft.Report) (bytes int64) {
 	if replica.CaughtUp {
 		return 0

@@ -8,13 +8,16 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/leader"
 )
 
-// dropAllocator divides a node's disk and memory for dropped messages among its shards (G17). A shard may take what the
-// others leave, and at least an equal part. It belongs to diskSurveyor.run.
+// dropAllocator divides the disk space and memory that a node has for dropped messages among the node's shards (G17). A shard may
+// use whatever the other shards leave unused, and at least an equal part. For example, with 9 GiB for three shards, a shard may
+// use 7 GiB if the other two use 2 GiB together, and 3 GiB if they use 8 GiB.
+//
+// Only the goroutine of diskSurveyor.run uses a dropAllocator.
 type dropAllocator struct {
 	warn             int64     // disk.warn
-	extents          uint64    // the bound on all drop logs together
-	next             time.Time // of the next allotment
-	recoverableBytes uint64    // on disk, at the last one
+	extents          uint64    // the maximum number of drop extents in all drop logs together
+	next             time.Time // the earliest time of the next allocation
+	recoverableBytes uint64    // disk space of recoverable messages at the last allocation
 }
 
 // allocate measures the drop logs, and gives each shard its allowance.
@@ -37,8 +40,9 @@ func (a *dropAllocator) allocate(shards []surveyedShard, now time.Time) {
 		sum.ClosedExtents += used[i].ClosedExtents
 	}
 	a.recoverableBytes = sum.Bytes
-	// Folding a closed run loses no message, so those get a reserve and what the kept ones leave. Redeliveries stop short of
-	// the bound by as much again, because these measurements lag.
+	// A closed extent has no recoverable messages, so folding the extent into the log's totals loses nothing. Closed extents
+	// therefore get only a reserve, plus whatever the recoverable extents leave unused. Redeliveries may use only spareExtents,
+	// which stays a second reserve below the bound on recoverable extents, because these measurements lag.
 	reserve := a.extents / 8
 	recoverableExtents := a.extents - reserve
 	closedExtents := a.extents - min(sum.RecoverableExtents, recoverableExtents)
@@ -55,21 +59,21 @@ func (a *dropAllocator) allocate(shards []surveyedShard, now time.Time) {
 	}
 }
 
-// diskSpace returns the bytes that kept messages may take on a quorum of the disks: a tenth of the volume, and no more
-// than half of the free space above disk.warn. So they shrink as the disks fill, and are gone when those become short.
+// diskSpace returns the bytes that recoverable messages may occupy on a quorum of the disks: a tenth of the volume, but at most
+// half of the free space above disk.warn. The allowance thus shrinks as the disks fill, and is zero when the disks become short.
 func (a *dropAllocator) diskSpace(disks []raft.Report) uint64 {
 	space := quorumRoom(disks, func(r raft.Report) int64 { return min(r.DiskTotal/10, (r.DiskFree-a.warn)/2) })
 	return uint64(max(space, 0))
 }
 
-// lacksSpaceForCopies reports whether a quorum lacks the space for redelivered copies. They stop a quarter above disk.warn, because
-// the reports of free space lag.
+// lacksSpaceForCopies reports whether a quorum lacks the space for redelivered copies. Redeliveries stop when the free space is a
+// quarter above disk.warn, because the reports of free space lag.
 func (a *dropAllocator) lacksSpaceForCopies(disks []raft.Report) bool {
 	return quorumRoom(disks, func(r raft.Report) int64 { return r.DiskFree }) < a.warn+a.warn/4
 }
 
-// quorumRoom returns the room that a majority of the voters have. Erasing cannot be undone, so a disk that is not
-// measured counts as unlimited, unless the quorum is short whatever that disk has.
+// quorumRoom returns the highest value of room that a majority of the voters reach. Erasing messages cannot be undone, so a disk
+// without a measurement counts as unlimited, unless the quorum is short regardless of that disk.
 func quorumRoom(disks []raft.Report, room func(raft.Report) int64) int64 {
 	unknown := int64(math.MaxInt64)
 	if quorumSpaceOf(disks) == spaceShort {

@@ -12,7 +12,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// featureLevel returns the cluster's feature level, as far as this node knows. A stale value is too low, which is safe.
+// featureLevel returns the cluster's feature level, as far as this node knows. A stale value can only be too low, which is safe.
 func (w *Waypoint) featureLevel() uint32 {
 	r, _ := w.cfg.Raft.Roster()
 	return max(r.FeatureLevel, pb.BaseVersion)
@@ -36,7 +36,7 @@ func (w *Waypoint) registerFeatureMetrics() error {
 type featurePlan struct {
 	current  uint32
 	target   uint32   // the level that all members are ready for; current if there are blockers
-	blockers []string // why the level stays below one that a member supports
+	blockers []string // why the level stays lower than some member supports
 }
 
 // planFeatureLevel derives a featurePlan from the member list and the reports of every group.
@@ -68,8 +68,8 @@ func planFeatureLevel(roster raft.Roster, groups []Group) featurePlan {
 	return plan
 }
 
-// memberReport returns a report from the named node, which is zero unless the node is live. ready is true if the node has
-// an intact voter that has caught up in every group that depends on it.
+// memberReport returns a report from the named node, or the zero Report if the node is not live. ready is true if the node has an
+// intact, caught-up voter in every group that depends on the node.
 func memberReport(roster raft.Roster, node string, groups []Group) (report raft.Report, ready bool) {
 	ready = true
 	for _, g := range groups {
@@ -98,9 +98,10 @@ func describeFeatureLevel(c *admin.Cluster, roster raft.Roster, groups []Group) 
 	}
 }
 
-// checkFeatureLevel returns an error if a member holds the cluster below the level that an operator asks for.
+// checkFeatureLevel returns an error if some member prevents the cluster from rising to the level that an operator requests.
 //
-// A member may be rolled back just after its last report. That is safe: it stops when it learns of the new level.
+// A member may be rolled back to an older version just after its last report. That race is safe, because the member stops when it
+// learns of the new level.
 func checkFeatureLevel(c *admin.Cluster, level uint32) error {
 	if level <= c.FeatureLevel || len(c.FeatureLevelBlockers) == 0 {
 		return nil

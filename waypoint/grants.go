@@ -14,11 +14,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// QueryPing is the operation of CallNode that any router may send. Its handler must reveal and change nothing.
+// QueryPing is the only operation of CallNode that every router may send. The handler for QueryPing must not reveal or change
+// anything.
 const QueryPing = "ping"
 
-// authorize implements rpc.Config.Authorize. Members may send anything. Other routers may send only what checkRequest
-// lists, so a new kind of request is denied to them until it is added there.
+// authorize implements rpc.Config.Authorize. Members may send any request. Other routers may send only the requests that
+// checkRequest lists, so a new kind of request is denied to these routers until checkRequest handles it.
 func (w *Waypoint) authorize(from string, m proto.Message) *rpc.Error {
 	if w.cfg.Guard.Trusts(from) {
 		return nil
@@ -31,14 +32,15 @@ func (w *Waypoint) authorize(from string, m proto.Message) *rpc.Error {
 	return rpc.Errorf(amqp.ErrCondUnauthorizedAccess, "%v", err)
 }
 
-// isEdge implements rpc.Config.IsEdge. Until this node has the grants, it cannot tell an edge from an interior router.
+// isEdge implements rpc.Config.IsEdge. It returns false until this node has the grants, because only a grant distinguishes an
+// edge from an interior router.
 func (w *Waypoint) isEdge(router string) bool {
 	grant := w.cfg.Guard.Grant(router)
 	return w.cfg.Guard.State() != nil && grant != nil && !grant.Interior
 }
 
-// checkRequest checks a request from a router that is limited by a grant. The shard leaders check the publishes and links
-// within a session.
+// checkRequest returns an error if the grant of the router from does not permit a request. The publishes and links within a
+// session are checked by the shard leaders instead.
 func (w *Waypoint) checkRequest(from string, m proto.Message) error {
 	guard := w.cfg.Guard
 	if named, ok := m.(interface{ GetRouter() string }); ok && named.GetRouter() != from {
@@ -48,12 +50,12 @@ func (w *Waypoint) checkRequest(from string, m proto.Message) error {
 	var err error
 	switch m := m.(type) {
 	case *pb.ReportLossRequest:
-		return nil // it only makes subscribers expect a gap, and must be heard even after the grant has shrunk
+		return nil // A loss report only makes subscribers expect a gap, and must be accepted even after the grant was narrowed.
 	case *pb.RefreshKeysRequest:
 		if len(m.Issuers) == 0 {
 			return fmt.Errorf("router %s has asked for new keys, but named no issuer", from)
 		}
-		// An edge verifies tokens too, so it may ask. The leader limits the fetches.
+		// An edge verifies tokens too, so an edge may request keys. Meta's leader limits the number of fetches.
 		if guard.Admit(from, false) == nil {
 			return nil
 		}
@@ -65,7 +67,8 @@ func (w *Waypoint) checkRequest(from string, m proto.Message) error {
 		if m.Identity.GetBound() {
 			err = cmp.Or(err, p.Check(auth.Receive, model.QueueAddress(m.Identity.Name)))
 		}
-		// Meta serves a request only on these addresses. An attach by name alone has none at first.
+		// Meta serves the request only for a subscription on one of these addresses. An attach by name alone has no address at
+		// first, and is repeated with the address that meta returns.
 		for _, address := range []string{m.Address, m.MayReplace} {
 			if address != "" {
 				err = cmp.Or(err, p.Check(auth.Receive, address))
@@ -76,7 +79,8 @@ func (w *Waypoint) checkRequest(from string, m proto.Message) error {
 	case *pb.RemoveRequest:
 		err = cmp.Or(actAs(m.Owner), w.checkSubscription(from, m.Sub))
 	case *pb.FinishTransactionRequest:
-		// A router may finish its own parts either way: the shard checked their publishes and links when it prepared them.
+		// A router may commit or abort the parts of its own transactions, because the shard checked their publishes and links
+		// when it prepared the parts.
 		if m.Id.GetRouter() != from {
 			err = fmt.Errorf("router %s may not finish a transaction of router %.100q", from, m.Id.GetRouter())
 		}
@@ -101,8 +105,9 @@ func (w *Waypoint) checkRequest(from string, m proto.Message) error {
 	return cmp.Or(guard.Admit(from, true), err) // an edge reaches the store only through its interior router
 }
 
-// checkSubscription returns an error if a subscription exists, and its owner or address is not granted to a router.
-// Only meta's leader acts on such a request, and its replica is current.
+// checkSubscription returns an error if the subscription exists, and the router's grant does not cover the subscription's owner
+// or address. Reading the local replica of meta is sufficient, because only meta's leader acts on such a request, and the
+// leader's replica is current.
 func (w *Waypoint) checkSubscription(router string, id uint64) error {
 	if w.meta == nil {
 		return errors.New("this node is not a member")
@@ -122,8 +127,9 @@ func (w *Waypoint) checkSubscription(router string, id uint64) error {
 	return nil
 }
 
-// recheckLinks makes the restricted routers attach their links to this node's shard leaders again. Their clients do not
-// notice, as in a leader change.
+// recheckLinks resets the sessions of the routers that are limited by a grant, so that these routers attach their links again,
+// and this node's shard leaders check the links against the current users and grants. As in a failover, the routers' clients do
+// not notice.
 func (w *Waypoint) recheckLinks() {
 	guard := w.cfg.Guard
 	w.hub.ResetSessions(func(node string, group uint32) bool {

@@ -21,7 +21,7 @@ func (w *Waypoint) newKeyFetcher() (*issuers.Fetcher, error) {
 	return keys, w.cfg.Registerer.Register(keys)
 }
 
-// fetchKeysWhileLeading runs keys whenever this node leads the group, until ctx is done.
+// fetchKeysWhileLeading lets keys fetch the issuers' keys whenever this node leads the group. It returns when ctx is done.
 func fetchKeysWhileLeading(ctx context.Context, keys *issuers.Fetcher, group *raft.Group) {
 	unwatch := group.Watch(func(l raft.Leadership) { keys.Lead(l.Leader) })
 	<-ctx.Done()

@@ -17,15 +17,16 @@ import (
 // sampleInterval is how often the monitor measures progress.
 const sampleInterval = 500 * time.Millisecond
 
-// monitor measures progress on the data path and reports it to the watchdog (raft/stall.go), which decides whether a
-// leader hands over. It has three sources, and none of them can excuse a stall that another one sees:
+// monitor measures progress on the data path, and reports stalls to the watchdog (raft/stall.go), which decides whether a leader
+// must transfer its leadership. The monitor has three sources, and progress in one source never cancels a stall in another:
 //
 //   - The requests that this node's store client has sent to each leader.
-//   - The traffic between this node and each member. A consumer that waits for deliveries has no request outstanding,
-//     and a node that leads nothing receives none, but a stuck path or router must show in both cases.
-//   - The steps that this node's leaders are executing. A sender cannot tell a stuck read from an empty backlog.
+//   - The traffic between this node and each member. A consumer that waits for deliveries has no request outstanding, and a node
+//     that leads no group receives no requests, but a stuck path or router must be detected in both cases.
+//   - The steps that this node's leaders are executing. A remote node cannot tell a leader's stuck read from an empty backlog.
 //
-// Durations grow by one interval per sample, so a pause of the whole process does not count as a stall.
+// A duration grows by at most one sampleInterval per sample, so that a pause of the whole process does not count as a stall. For
+// example, a pause of 20 s adds only 500 ms, whereas a real stall reaches raft.StallTimeout (5 s) after ten samples.
 type monitor struct {
 	raft   *raft.Node
 	hub    *rpc.Hub
@@ -35,28 +36,28 @@ type monitor struct {
 	paths  map[string]pathState // by member
 
 	network Network
-	// routerGrace is how much longer each member's router counts as reached if no direct connection to it is seen.
+	// routerGrace is, for each member, how much longer the member's router counts as reachable without a direct connection.
 	routerGrace map[string]time.Duration
 }
 
 type pathState struct {
 	silent   time.Duration // time without progress
-	recovery time.Duration // how much longer the latest stall is reported after it has ended
+	recovery time.Duration // how much longer to report the latest stall after it has ended
 }
 
 // groupMonitor is the monitor's state for one group.
 type groupMonitor struct {
 	group *raft.Group
-	busy  func() time.Duration // age of the local leader's oldest unfinished step
+	busy  func() time.Duration // returns the age of the local leader's oldest unfinished step
 
 	step time.Duration // the previous result of busy, without pauses of the process
 	term uint64
-	// waited is how long the store client has waited for each leader since its last progress. Earlier leaders stay
-	// in it: a sender that stalls at every leader is itself at fault, and must not move the group again.
+	// waited is how long the store client has waited for each leader since the client last made progress. Earlier leaders stay in
+	// the map, because a sender that stalls at every leader is itself at fault, and must not cause another leader change.
 	waited map[string]time.Duration
 }
 
-// startMonitor starts the monitor of a node that has replicas. stop waits for its goroutine.
+// startMonitor starts the monitor of a node that has replicas. stop ends the monitor and waits for its goroutine.
 func (w *Waypoint) startMonitor() (stop func()) {
 	m := &monitor{raft: w.cfg.Raft, hub: w.hub, client: w.client, network: w.cfg.Network, log: w.cfg.Logger.With("part", "monitor")}
 	m.groups = append(m.groups, &groupMonitor{group: w.meta.group, busy: w.meta.leader.Busy})
@@ -70,7 +71,7 @@ func (w *Waypoint) startMonitor() (stop func()) {
 			m.raft.ReportStalls(append(m.samplePaths(), m.sampleGroups()...))
 			m.raft.ReportRouters(m.sampleRouters())
 			quorum.sample(w.QuorumProblem())
-			if w.JoinProblem() == "" && w.removalProblem() == "" { // quorumWatch reports these
+			if w.JoinProblem() == "" && w.removalProblem() == "" { // quorumWatch already logs these problems
 				var c admin.Cluster
 				w.DescribeCluster(&c)
 				cluster.sample(c)
@@ -108,15 +109,15 @@ func (m *monitor) samplePaths() (stalls []raft.Stall) {
 	return stalls
 }
 
-// sampleRouters returns the members to whose routers this node has had a working, direct connection within
-// raft.StallTimeout. A route through a third member does not count, because it would fail together with that member.
+// sampleRouters returns the members to whose routers this node has had a working, direct connection within raft.StallTimeout. A
+// route through a third member does not count, because the route would fail together with that member.
 func (m *monitor) sampleRouters() (reached []string) {
 	roster, _ := m.raft.Roster()
 	grace := map[string]time.Duration{}
 	for _, p := range roster.Nodes {
 		grace[p.Name] = m.routerGrace[p.Name] - sampleInterval
 		if m.network.Direct(p.Name) {
-			// A connection that is open but silent has already used up a part of the grace.
+			// If the connection is open but silent, the time of silence counts against the grace period.
 			grace[p.Name] = raft.StallTimeout - m.paths[p.Name].silent
 		}
 		if grace[p.Name] > 0 {
@@ -137,7 +138,8 @@ func (m *monitor) sampleGroups() (stalls []raft.Stall) {
 		if before < raft.StallTimeout && g.step >= raft.StallTimeout {
 			m.log.Warn("the leader's loop, a commit or a read is stuck on this node", "group", id, "for", g.step)
 		}
-		leader, term := g.group.KnownLeader() // a member without a replica has clients too
+		// KnownLeader also works without a replica, and this member's clients depend on the leader either way.
+		leader, term := g.group.KnownLeader()
 		g.sampleWait(leader, term, slices.Contains(waiting, id))
 		for node, d := range g.waited {
 			stalls = append(stalls, raft.Stall{Node: node, Group: id, For: d})
@@ -146,7 +148,8 @@ func (m *monitor) sampleGroups() (stalls []raft.Stall) {
 	return stalls
 }
 
-// sampleWait charges an interval of waiting to the current leader. Time without a leader is charged to no node.
+// sampleWait charges one sampleInterval to the current leader if the store client is waiting. Time without a leader is not
+// charged to any node.
 func (g *groupMonitor) sampleWait(leader string, term uint64, waiting bool) {
 	if !waiting || g.waited == nil {
 		g.waited = map[string]time.Duration{}

@@ -13,11 +13,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// NodeHandler serves a request that another node sent with CallNode. It must not block, and must call reply exactly
-// once, from any goroutine. An *admin.Error reaches the caller as such; any other error means that the node is busy.
+// NodeHandler serves a request that another node sent with CallNode. The handler must not block, and must call reply exactly
+// once, from any goroutine. CallNode returns an *admin.Error unchanged. Any other error tells the caller that the node is busy.
 type NodeHandler func(op string, body []byte, reply func([]byte, error))
 
-// HandleNode sets the handler for requests to this node. The waypoint does not interpret their operations or bodies.
+// HandleNode sets the handler for requests to this node. The waypoint does not interpret a request's operation or body.
 func (w *Waypoint) HandleNode(h NodeHandler) {
 	w.hub.Handle(rpc.NodeGroup, func(_ string, req proto.Message, reply func(proto.Message, error)) {
 		query, ok := req.(*pb.NodeQueryRequest)
@@ -36,7 +36,7 @@ func (w *Waypoint) HandleNode(h NodeHandler) {
 	})
 }
 
-// CallNode sends one request to another node's NodeHandler, without retrying, and waits until it responds or ctx is done.
+// CallNode sends one request to another node's NodeHandler, without retrying, and waits until the node responds or ctx is done.
 // After an error that is not an *admin.Error, the request may or may not have taken effect.
 func (w *Waypoint) CallNode(ctx context.Context, node, op string, body []byte) ([]byte, error) {
 	result, err := w.hub.CallNode(ctx, node, rpc.NodeGroup, &pb.NodeQueryRequest{Op: op, Body: body})
@@ -55,8 +55,8 @@ func (w *Waypoint) CallNode(ctx context.Context, node, op string, body []byte) (
 	return response.GetBody(), err
 }
 
-// The bounds on the JSON in a response of an edge, which is not trusted. The longest list that an edge reports has 1 MiB, which is
-// about 70,000 items in at most 17,000 rows.
+// These constants bound the JSON in a response from an edge, because an edge is not trusted. The longest legitimate list from an
+// edge has 1 MiB, which is about 70,000 items in at most 17,000 rows.
 const (
 	maxEdgeResponseItems = 100_000
 	maxEdgeResponseRows  = 20_000

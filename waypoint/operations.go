@@ -11,21 +11,21 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// Admin implements the admin API's operations on subscriptions, messages, the policy, users, brokers and backups. Its
-// methods take and return the types of package admin, and match the methods of [admin.Client], which documents them.
+// Admin implements the admin API's operations on subscriptions, messages, the policy, users, brokers and backups. The methods
+// take and return the types of package admin, and are documented at the matching methods of [admin.Client].
 //
-// Calls to leaders are retried across leader changes until the context is done. Every error is an *admin.Error. Admin
-// is safe for concurrent use.
+// Calls to leaders are retried across leader changes until the context is done. Every error is an *admin.Error. Admin is safe for
+// concurrent use.
 type Admin = operations.Admin
 
-// OwnerView is the part of Admin that needs no role: it reads one user's subscriptions and queues. Admin.OwnedBy returns it.
+// OwnerView is the part of Admin that needs no role, and reads one user's subscriptions and queues. See Admin.OwnedBy.
 type OwnerView = operations.OwnerView
 
 // NodeView gives Admin the information that only the routers have.
 type NodeView = operations.NodeView
 
-// Backup is a snapshot of the whole cluster at one instant, which Admin.Backup takes. It pins disk space, so the caller
-// must call its Send method promptly.
+// Backup is a snapshot of the whole cluster at one instant, taken by Admin.Backup. The snapshot pins disk space, so the caller
+// must call Backup.Send promptly.
 type Backup = operations.Backup
 
 // NewAdmin returns the admin operations of w.
@@ -59,7 +59,7 @@ func (w *Waypoint) operationsConfig() operations.Config {
 	return cfg
 }
 
-// createFirstAdmin makes Config.FirstAdmin an administrator unless the cluster has one.
+// createFirstAdmin makes Config.FirstAdmin an administrator, unless the cluster already has an administrator.
 func (w *Waypoint) createFirstAdmin(ctx context.Context) {
 	operations.CreateFirstAdmin(ctx, w.operationsConfig(), w.cfg.FirstAdmin, w.cfg.FirstAdminPassword)
 }
@@ -71,12 +71,12 @@ func (w *Waypoint) publishEvent(e rpc.Event) {
 	}
 }
 
-// Brokers returns the brokers and rules that this member knows, without their bridges.
+// Brokers returns the brokers and broker rules that this member knows. The rules have no BrokerRuleStatus.Bridges.
 func (w *Waypoint) Brokers() admin.BrokerList {
 	return operations.KnownBrokers(w.cfg.Guard, w.client.EachBrokerRule)
 }
 
-// CheckPolicy returns the error with which the cluster would refuse p, whatever its subscriptions.
+// CheckPolicy returns an error if every cluster would refuse p. A cluster may still refuse p because of its subscriptions.
 func CheckPolicy(p *model.Policy) error { return meta.CheckPolicy(p) }
 
 // Summary implements raft.Summarizer, for the header of a backup.

@@ -10,10 +10,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// This file describes the placement of the shards for operators. Package raft decides it.
+// This file describes the placement of the shards for operators. Package raft decides the placement.
 
-// dependsOn reports whether a group counts on a healthy replica on the node. A replica that is still moving there is an
-// extra one, and says nothing about the node's health.
+// dependsOn reports whether a group relies on the node for a healthy replica. A replica that is still moving to the node is an
+// extra replica, and says nothing about the node's health.
 func dependsOn(roster raft.Roster, group uint32, node string) bool {
 	isOnAllMembers := roster.Placement[group] == nil
 	return (isOnAllMembers || roster.Hosts(group, node)) && !roster.IsMoveTarget(group, node)
@@ -26,7 +26,7 @@ func moveViews(moves []raft.Move) (views []admin.ReplicaMove) {
 	return views
 }
 
-// nodesByZone returns the names of the members that stay, by zone. Those without a zone are under "".
+// nodesByZone returns the names of the members that are not leaving, by zone. Members without a zone have the key "".
 func nodesByZone(roster raft.Roster) map[string][]string {
 	zones := map[string][]string{}
 	for _, p := range roster.Nodes {
@@ -37,7 +37,7 @@ func nodesByZone(roster raft.Roster) map[string][]string {
 	return zones
 }
 
-// zoneViews returns the zones, each with the groups that could not do without it now.
+// zoneViews returns the zones. Each zone lists the groups that would have no quorum if the zone failed now.
 func zoneViews(roster raft.Roster, c *admin.Cluster, broken []brokenLink) (views []admin.Zone) {
 	zones := map[string][]string{}
 	for _, p := range roster.Nodes {
@@ -100,8 +100,8 @@ func zoneWarnings(roster raft.Roster) (warnings []admin.Condition) {
 	return warnings
 }
 
-// surplusWarnings reports the shards that have more voters than their placement without a move. A new cluster starts
-// with every shard on every member, and then removes the surplus.
+// surplusWarnings reports the shards that have more voters than their placement lists, although no replica is moving. This
+// happens because a new cluster starts with every shard on every member, and then removes the surplus replicas.
 func surplusWarnings(roster raft.Roster, groups []admin.Group) []admin.Condition {
 	var shards []uint32
 	for _, g := range groups {
@@ -123,7 +123,7 @@ func hasHalf(roster raft.Roster, group uint32, zone string) bool {
 	return 2*len(inZone) >= hosts
 }
 
-// countHosts returns the number of nodes that host a group, and the names of those that match.
+// countHosts returns the number of nodes that host a group, and the names of the hosts for which match is true.
 func countHosts(roster raft.Roster, group uint32, match func(raft.Peer) bool) (hosts int, matching []string) {
 	for _, p := range roster.Nodes {
 		if !roster.Hosts(group, p.Name) {
@@ -148,7 +148,8 @@ func toleratedAfterMoves(roster raft.Roster, broken []brokenLink, isHealthy func
 	return tolerated
 }
 
-// replicasWarnings reports a setting cluster.replicas that has no effect. configured holds the settings by node.
+// replicasWarnings reports a node whose setting cluster.replicas differs from the cluster's value, and so has no effect.
+// configured holds each node's setting.
 func replicasWarnings(roster raft.Roster, configured map[string]int) []admin.Condition {
 	for _, p := range roster.Nodes {
 		if n := configured[p.Name]; n != 0 && n != roster.Replicas {

@@ -10,7 +10,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// pressure returns the worse of the shard's disk pressure and this node's memory pressure. Only the leader calls it.
+// pressure returns the higher of the shard's disk pressure and this node's memory pressure. Only the shard's leader calls
+// pressure.
 func (s *shardReplica) pressure() rpc.Pressure {
 	disk := diskPressure(s.group.Reports())
 	if memory := s.memory.Level(); memory > disk.Level {
@@ -19,12 +20,16 @@ func (s *shardReplica) pressure() rpc.Pressure {
 	return disk
 }
 
-// diskPressure returns the pressure that the disks of a group's members put on its leader. Publishers are throttled or
-// rejected only if no quorum of live voters has more space. A leader whose own disk is full throttles them until it has handed
-// over. Any other replica that is short of space causes a warning, and falls behind if it must (G8).
+// diskPressure returns the pressure that the disks of a group's members put on the group's leader. Publishers are throttled or
+// rejected only if no quorum of live voters has more space. The exception is a leader whose own disk is full, which throttles
+// publishers until it has transferred leadership. Any other replica that is low on space causes only a warning, and falls behind
+// if necessary (G8).
+//
+// For example, three voters at the levels ok, low and full give the level low. Voters at ok, ok and full give warn, or low if the
+// full disk is the leader's.
 func diskPressure(reports []raft.Report) rpc.Pressure {
 	level, voters := rpc.LevelOK, 0
-	live := make([]rpc.Level, 0, 8) // of the voters
+	live := make([]rpc.Level, 0, 8) // the levels of the live voters
 	var full []string
 	for _, r := range reports {
 		if r.Voter {

@@ -11,13 +11,13 @@ import (
 )
 
 const (
-	// A lost quorum is logged after quorumLogDelay, which outlasts an election or a restart, and then every
+	// A lost quorum is first logged after quorumLogDelay, which is longer than an election or a restart takes, and then every
 	// quorumLogInterval.
 	quorumLogDelay    = 30 * time.Second
 	quorumLogInterval = 5 * time.Minute
 )
 
-// quorumWatch logs a lasting loss of the quorum. The monitor calls sample.
+// quorumWatch logs a loss of the quorum that persists.
 type quorumWatch struct {
 	log   *slog.Logger
 	delay time.Duration // quorumLogDelay, except in tests
@@ -26,7 +26,7 @@ type quorumWatch struct {
 	nextLog time.Duration // the value of lostFor at which to log again; 0 if the loss has not been logged
 }
 
-// sample takes the result of Waypoint.QuorumProblem, once per sampleInterval.
+// sample records the result of Waypoint.QuorumProblem. The monitor calls sample once per sampleInterval.
 func (q *quorumWatch) sample(problem string) {
 	if problem == "" {
 		if q.nextLog > 0 {
@@ -57,7 +57,7 @@ var (
 		"1 if every group would keep its quorum if the zone failed now.", []string{"member_zone"}, nil)
 )
 
-// clusterMetrics exports a member's view of the cluster, which it computes at scrape time.
+// clusterMetrics exports a member's view of the cluster. The view is computed at scrape time.
 type clusterMetrics struct{ w *Waypoint }
 
 // Describe implements prometheus.Collector.
@@ -91,12 +91,12 @@ func (m clusterMetrics) Collect(ch chan<- prometheus.Metric) {
 		gauge(descMoves, n, state)
 	}
 	for _, z := range c.Zones {
-		// The label is not named zone, because service discovery often gives that one to the target.
+		// The label is named member_zone, because service discovery often adds its own label named zone to the scrape target.
 		gauge(descZoneTolerated, oneIf(len(z.NeededBy) == 0), z.Name)
 	}
 }
 
-// countMoves returns the number of moves in each state, including the states that have none.
+// countMoves returns the number of moves in each state, including the states without moves.
 func countMoves(moves []admin.ReplicaMove) map[string]int {
 	counts := map[string]int{"planned": 0, "moving": 0, "blocked": 0}
 	for _, m := range moves {

@@ -24,13 +24,14 @@ import (
 type RecoveryConfig struct {
 	// RecoveryConfig is passed to raft.Recover. Store and Fatal are required, and Recover sets Machines and Repair.
 	raft.RecoveryConfig
-	// Shards and Policy are as in Config. They apply only if the data has no state of meta.
+	// Shards and Policy have the same meaning as in Config, and apply only if the data directory has no state of meta.
 	Shards uint32
 	Policy model.Policy
 }
 
-// Recover makes an open data directory the only member of a new cluster, and repairs its state; DESIGN.md describes how.
-// It writes only through cfg.Store, which no Waypoint may be using. If it fails or is interrupted, it must be repeated.
+// Recover makes an open data directory the only member of a new cluster, and repairs the directory's state, as DESIGN.md
+// describes. Recover writes only through cfg.Store, which must not be in use by a Waypoint. A recovery that fails or is
+// interrupted must be repeated.
 func Recover(ctx context.Context, cfg RecoveryConfig) (RecoveryReport, error) {
 	cfg.Logger = cmp.Or(cfg.Logger, slog.New(slog.DiscardHandler))
 	if cfg.Clock == nil {
@@ -50,8 +51,8 @@ func Recover(ctx context.Context, cfg RecoveryConfig) (RecoveryReport, error) {
 	return r.report, nil
 }
 
-// RecoveryGroups returns the IDs of the groups that Recover would recover, in ascending order: meta and all shards, whether
-// or not the directory has a copy. It writes nothing.
+// RecoveryGroups returns the IDs of the groups that Recover would recover, in ascending order: meta and all shards, whether or
+// not the directory has a replica of the group. It writes nothing.
 func RecoveryGroups(cfg RecoveryConfig) ([]uint32, error) {
 	state, err := openOffline(cfg.Store, cmp.Or(cfg.Shards, 3), cfg.Logger, cfg.Fatal)
 	if err != nil {
@@ -60,8 +61,8 @@ func RecoveryGroups(cfg RecoveryConfig) ([]uint32, error) {
 	return slices.Sorted(maps.Keys(state.machines())), nil
 }
 
-// PrepareExport calls raft.PrepareExport, and returns the header of the shard export without its Version. The caller
-// then writes each group in the header with backup.Writer.State. cfg.Store must be opened with storage.Config.DryRun.
+// PrepareExport calls raft.PrepareExport, and returns the header of the shard export, with Header.Version unset. The caller then
+// writes each group that the header lists with backup.Writer.State. cfg.Store must be opened with storage.Config.DryRun.
 func PrepareExport(ctx context.Context, cfg RecoveryConfig) (backup.Header, error) {
 	state, err := openOffline(cfg.Store, cmp.Or(cfg.Shards, 3), cfg.Logger, cfg.Fatal)
 	if err != nil {
@@ -93,7 +94,7 @@ func (o *offlineState) machines() map[uint32]raft.StateMachine {
 	return machines
 }
 
-// offlineShard is a shard's state machine, and the timeline of the last entry that it has applied.
+// offlineShard is a shard's state machine, together with the timeline of the last applied entry.
 type offlineShard struct {
 	shardMachine
 	id       uint32
@@ -105,7 +106,8 @@ func (s *offlineShard) Apply(b *storage.Batch, e raft.Entry) any {
 	return s.shardMachine.Apply(b, e)
 }
 
-// openOffline restores meta, and creates a machine for each shard. If meta is empty, there are at least minShards.
+// openOffline loads the state of meta, and creates a state machine for each shard. If meta is empty, the number of shards is at
+// least minShards.
 func openOffline(store *storage.Store, minShards uint32, log *slog.Logger, fatal func(string, error)) (*offlineState, error) {
 	state, err := store.State(MetaGroup)
 	if err != nil {
@@ -147,9 +149,10 @@ func (r *recovery) cause() model.Cause {
 	return model.CauseRecovered
 }
 
-// newID returns a number above every seq, stream ID and link generation of the lost history. No shard sustains a million
-// messages a second, so the wall clock in microseconds is such a number. Unlike one derived from the data, it also exceeds
-// what an earlier restore of the same backup has used. A wide margin replaces a clock that is evidently wrong.
+// newID returns the recovery ID: a number above every seq, stream ID and link generation that the old cluster has used, including
+// those that were lost with its data. No shard sustains a million messages per second, so the wall clock in microseconds is such
+// a number. Unlike a number derived from the data, the clock also exceeds the numbers that an earlier restore of the same backup
+// has used. If the clock is evidently wrong, newID adds a wide margin to the last seq instead.
 func (r *recovery) newID() uint64 {
 	const margin = 1 << 40
 	var last uint64
@@ -162,7 +165,7 @@ func (r *recovery) newID() uint64 {
 	return last + margin
 }
 
-// repair implements raft.RecoveryConfig.Repair. Each step decides from the current state, so it can be repeated.
+// repair implements raft.RecoveryConfig.Repair. repair is idempotent, because each step decides from the current state.
 func (r *recovery) repair(apply func(group uint32, command []byte) (any, error)) error {
 	r.apply = apply
 	id, cursors := r.newID(), map[uint32][]meta.Cursor{}
@@ -215,10 +218,10 @@ func (r *recovery) applyTo(s *offlineShard, c *shard.Command) error {
 	return result.Err
 }
 
-// cursorsPerCommand bounds the size of a command of updateCursors.
+// cursorsPerCommand is the maximum number of cursors that updateCursors creates or changes in one command.
 const cursorsPerCommand = 500
 
-// updateCursors applies what meta.Machine.Recover has returned for a shard. update may be nil.
+// updateCursors applies the cursor changes that meta.Machine.Recover has returned for a shard. update may be nil.
 func (r *recovery) updateCursors(s *offlineShard, update *pb.UpdateCursorsRequest) error {
 	if err := r.applyTo(s, &shard.Command{DeleteCursor: update.GetEnd()}); err != nil {
 		return err
@@ -260,9 +263,12 @@ func (r *recovery) updateCursors(s *offlineShard, update *pb.UpdateCursorsReques
 	return nil
 }
 
-// resolveTransactions returns, by shard, the aborts of the prepared parts that have no decision. The leaders commit the
-// others as usual. inDoubt counts the transactions that may have taken effect in only some shards, if the shards are at
-// different instants: a decision may be lost or forgotten, and a missing part may never have been prepared.
+// resolveTransactions returns, by shard, the commands that abort the prepared transaction parts without a commit decision. The
+// leaders later commit the other parts as usual.
+//
+// inDoubt counts the transactions that may have taken effect in only some shards, if the shards were recovered to different
+// instants. In that case, a missing decision may have been lost or already forgotten, and a missing part may never have been
+// prepared.
 func (r *recovery) resolveTransactions() (aborts map[uint32][]*shard.EndTransaction, inDoubt int) {
 	transactions := func(id uint32) *shard.TransactionTable {
 		if id == 0 || int(id) > len(r.shards) {

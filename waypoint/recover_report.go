@@ -20,13 +20,13 @@ type Summary struct {
 	Subscriptions int `json:"subscriptions"`
 	Queues        int `json:"queues"`
 	Users         int `json:"users"`
-	// Messages and Bytes are the sums over Backlogs, so a message counts once for each subscription that has it.
+	// Messages and Bytes are the sums over Backlogs, so a message counts once for each backlog that contains the message.
 	Messages uint64    `json:"messages"`
 	Bytes    uint64    `json:"bytes"`
 	Backlogs []Backlog `json:"backlogs,omitempty"` // of all subscriptions and queues that are not deleted, by shard
 }
 
-// Backlog is the unacknowledged messages of a subscription or queue.
+// Backlog describes the unacknowledged messages of a subscription or queue.
 type Backlog struct {
 	ID       uint64 `json:"id"`
 	Name     string `json:"name"`
@@ -37,8 +37,8 @@ type Backlog struct {
 	Bytes    uint64 `json:"bytes"`
 }
 
-// Summarize describes the applied state of an open data directory, which no Waypoint may be using. It writes nothing, and
-// so ignores log entries that are not applied yet.
+// Summarize describes the applied state of an open data directory, which must not be in use by a Waypoint. Summarize writes
+// nothing, and therefore ignores log entries that are not applied yet.
 func Summarize(store *storage.Store) (Summary, error) {
 	state, err := openOffline(store, 0, nil, nil)
 	if err != nil {
@@ -73,19 +73,19 @@ func (o *offlineState) summarize() Summary {
 
 // RecoveryReport is the result of Recover.
 type RecoveryReport struct {
-	Summary           // after the repairs
+	Summary           // the contents after the repairs
 	Repairs  []Repair `json:"repairs,omitempty"`
 	Warnings []string `json:"warnings,omitempty"` // what the operator must check
 }
 
-// Repair is a change that Recover has made to a subscription or queue, because meta and its shard disagreed.
+// Repair is a change that Recover has made to a subscription or queue, because meta and the subscription's shard disagreed.
 type Repair struct {
 	// Action is rebuilt, recreated, removed, replaced, limits-raised or limits-capped.
 	Action       string `json:"action"`
 	ID           uint64 `json:"id"`
 	Subscription string `json:"subscription"`
 	Address      string `json:"address"`
-	Messages     uint64 `json:"messages"` // in its backlog
+	Messages     uint64 `json:"messages"` // the number of messages in the backlog
 	Detail       string `json:"detail"`
 }
 
@@ -110,7 +110,8 @@ func (r RecoveryReport) log(log *slog.Logger, cause model.Cause) {
 		"subscriptions", r.Subscriptions, "queues", r.Queues)
 }
 
-// writeReport fills in r.report, once all groups are repaired. brokerRules are as they were before.
+// writeReport fills in r.report, once all groups are repaired. brokerRules holds the rules as they were before the recovery
+// disabled them.
 func (r *recovery) writeReport(repairs []meta.Repair, brokerRules []model.BrokerRule, metaWasEmpty bool, transactionsInDoubt int) error {
 	r.report = RecoveryReport{Summary: r.summarize()}
 	for _, x := range repairs {
@@ -146,7 +147,8 @@ func (r *recovery) writeReport(repairs []meta.Repair, brokerRules []model.Broker
 	return err
 }
 
-// brokerRulesWarning says that the given rules are now disabled, and how to enable those that were not before.
+// brokerRulesWarning returns a warning that the recovery has disabled all broker rules, with the command that enables the
+// previously enabled rules again.
 func brokerRulesWarning(before []model.BrokerRule) string {
 	var enabled, disabled []string
 	for _, rule := range before {
@@ -166,8 +168,8 @@ func brokerRulesWarning(before []model.BrokerRule) string {
 	return text
 }
 
-// overMaxAge returns the quoted names of the subscriptions and histories whose oldest message has exceeded max-age, or
-// will have by the time that the downtime counts.
+// overMaxAge returns the quoted names of the subscriptions and histories whose oldest message has exceeded max-age, or will
+// exceed max-age within five minutes. After that delay, the cluster's downtime counts toward the age of messages.
 func (r *recovery) overMaxAge() (names []string, err error) {
 	const clockJumpDelay = 5 * time.Minute
 	for _, s := range r.shards {

@@ -1,7 +1,7 @@
 package waypoint
 
-// restoredNetwork is the Network of a node that was restored from a backup. It finds no leaders until the node has formed
-// its cluster. Any leader before then belongs to the old cluster, whose messages the operator is about to discard.
+// restoredNetwork is the Network of a node that was restored from a backup. Resolve finds no leaders until the node has formed
+// its new cluster, because any leader before then belongs to the old cluster, whose messages the operator is about to discard.
 type restoredNetwork struct {
 	Network
 	formed <-chan struct{}

@@ -22,8 +22,8 @@ type Status struct {
 
 // Status reports the waypoint's health. It does not block.
 //
-// A node is not ready until its replicas have caught up and are voters, so that a rolling restart or replacement waits
-// before it stops the next node.
+// A node is not ready until its replicas have caught up and are voters, so that a rolling restart or replacement waits before
+// stopping the next node.
 func (w *Waypoint) Status() (s Status) {
 	if w.client != nil {
 		c := w.client.Status()
@@ -42,7 +42,8 @@ func (w *Waypoint) Status() (s Status) {
 		s.NotReady = append(s.NotReady, "the first administrator has not been created yet")
 	}
 	if w.meta != nil {
-		if err := w.checkShards(w.meta.machine); err != nil { // a new replica learns the number only after Open
+		// A new replica of meta learns the number of shards only after Open has returned.
+		if err := w.checkShards(w.meta.machine); err != nil {
 			s.NotReady = append(s.NotReady, err.Error())
 		}
 	}
@@ -50,7 +51,7 @@ func (w *Waypoint) Status() (s Status) {
 		if !g.CaughtUp() && w.mustCatchUp(g) {
 			status := g.Status()
 			if status.Problem == "" && w.hub.Shards().Stopped(g.ID()) {
-				continue // there is no leader to catch up with, and the node serves the other shards
+				continue // A stopped shard has no leader to catch up with, and the node still serves the other shards.
 			}
 			problem := cmp.Or(replicaProblem(status.Damaged, status.Problem), "has not caught up yet, or is not a voter yet")
 			s.NotReady = append(s.NotReady, fmt.Sprintf("the replica of %s %s", rpc.GroupName(g.ID()), problem))
@@ -60,9 +61,10 @@ func (w *Waypoint) Status() (s Status) {
 		s.NotReady = append(s.NotReady, fmt.Sprintf("%s is stalled: %s", rpc.GroupName(stall.Group), stall.Reason))
 	}
 	if len(s.NotReady) > 0 && w.cfg.Raft != nil {
-		causes := w.cfg.Raft.Unreachable() // one alone does no harm
+		// An unreachable member is listed only as a possible cause, because it does not by itself make this node unready.
+		causes := w.cfg.Raft.Unreachable()
 		if problem := w.JoinProblem(); problem != "" {
-			s.NotReady, causes = causes, []string{problem} // the other reasons only follow from it
+			s.NotReady, causes = causes, []string{problem} // The other reasons are only consequences of the join problem.
 		} else if problem := w.QuorumProblem(); problem != "" {
 			causes = append([]string{problem}, causes...)
 		}
@@ -71,7 +73,7 @@ func (w *Waypoint) Status() (s Status) {
 	return s
 }
 
-// Conditions returns those that concern the shards which this node leads. It may visit all their subscriptions.
+// Conditions returns the conditions that concern the shards which this node leads. It may scan all subscriptions of these shards.
 func (w *Waypoint) Conditions() (conditions []admin.Condition) {
 	var dropping, suspended, rejecting []leader.NamedSubscription
 	var outOfMemory []uint32
@@ -113,7 +115,8 @@ func (w *Waypoint) Conditions() (conditions []admin.Condition) {
 	return conditions
 }
 
-// subscriptionsCondition returns a condition about one or more subscriptions. event follows "has" or "have" in its message.
+// subscriptionsCondition returns a condition about one or more subscriptions. In the condition's message, event follows "has" or
+// "have".
 func subscriptionsCondition(kind admin.ConditionKind, subs []leader.NamedSubscription, event string) admin.Condition {
 	first := slices.MinFunc(subs, func(a, b leader.NamedSubscription) int { return cmp.Compare(a.Name, b.Name) })
 	if len(subs) > 1 {
@@ -125,27 +128,27 @@ func subscriptionsCondition(kind admin.ConditionKind, subs []leader.NamedSubscri
 	return c
 }
 
-// lacksLeaderSession reports whether this node is not ready because it has no session with a shard's leader.
+// lacksLeaderSession reports whether a missing session with a shard's leader makes this node unready.
 func (w *Waypoint) lacksLeaderSession(shard storeclient.ShardStatus) bool {
 	watch := w.hub.Shards()
 	if !watch.Placed() {
 		return shard.Leader == ""
 	}
-	// While the shard is stopped or elects a leader, no other node can serve it either. A load balancer that avoided all
-	// of them would stop the other shards too.
+	// While the shard is stopped or is electing a leader, no other node can serve the shard either. If all nodes became unready,
+	// a load balancer would cut clients off from the other shards too.
 	return shard.Leaderless && watch.Steady(shard.Shard)
 }
 
-// isPlaced reports whether some shard is stored on only some of the members. Only a node with replicas may call it.
+// isPlaced reports whether some shard is stored on only some of the members. The node must have replicas.
 func (w *Waypoint) isPlaced() bool {
 	roster, _ := w.cfg.Raft.Roster()
 	return len(roster.Placement) > 0
 }
 
-// mustCatchUp reports whether this node is ready only once its replica of g has caught up.
+// mustCatchUp reports whether this node's readiness requires that its replica of g has caught up.
 func (w *Waypoint) mustCatchUp(g *raft.Group) bool {
 	roster, _ := w.cfg.Raft.Roster()
-	// A replica that is moving away still counts towards the quorum.
+	// A replica that is moving away still counts toward the quorum.
 	votes := slices.ContainsFunc(g.Members(), func(m raft.Member) bool { return m.Self && m.Voter })
 	isMovingAway := votes && !roster.Hosts(g.ID(), w.cfg.Raft.Name())
 	return isMovingAway || dependsOn(roster, g.ID(), w.cfg.Raft.Name())
@@ -182,7 +185,7 @@ func (w *Waypoint) raftGroups() []*raft.Group {
 type Group struct {
 	ID      uint32        // 0 is meta
 	Dormant bool          // see raft.Group.Dormant
-	Status  raft.Status   // with the leader and term of raft.Group.KnownLeader
+	Status  raft.Status   // LeaderNode and Term fall back to raft.Group.KnownLeader
 	Reports []raft.Report // see raft.Group.Survey
 
 	PreferredLeader string
@@ -206,7 +209,7 @@ func describeGroup(g *raft.Group) Group {
 	return Group{ID: g.ID(), Dormant: g.Dormant(), Status: status, Reports: g.Survey(), PreferredLeader: g.PreferredLeader()}
 }
 
-// MetaLeader returns the node that leads meta, if the network has a route to one.
+// MetaLeader returns the node that leads meta. ok is false if the network has no route to a leader.
 func (w *Waypoint) MetaLeader() (node string, ok bool) {
 	return w.cfg.Network.Resolve(rpc.Address(rpc.MetaGroup))
 }

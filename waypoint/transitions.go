@@ -13,15 +13,17 @@ const transitionTime = 2 * time.Second
 
 // transitions keeps planned changes from looking like faults in a cluster that places its shards.
 //
-// A member knows a shard that it lacks only from its peers' reports, which are of different ages. After a handover it
-// may have heard that the old leader has stepped down, but not yet from the new one. And it may learn that a move has
-// finished before it hears that the new replica votes. So for transitionTime, the earlier state still applies.
+// A member knows the state of a shard that it does not store only from its peers' reports, which have different ages. After a
+// leadership transfer, the member may have heard that the old leader has stepped down, but not yet have heard from the new
+// leader. Likewise, the member may learn that a move has finished before hearing that the new replica is a voter. In both cases,
+// transitions keeps reporting the earlier state for transitionTime (2 s).
 //
-// The zero value is ready for use, and is safe for concurrent use. The monitor's samples keep it current.
+// The zero value is ready for use, and is safe for concurrent use. The monitor keeps the state current, because each sample calls
+// DescribeCluster.
 type transitions struct {
 	mu               sync.Mutex
 	leaders          map[uint32]lastLeader
-	incomingReplicas map[incomingReplica]time.Time // when the roster last had the move
+	incomingReplicas map[incomingReplica]time.Time // when the roster last listed the move
 }
 
 type lastLeader struct {
@@ -29,14 +31,14 @@ type lastLeader struct {
 	at   time.Time
 }
 
-// incomingReplica is a replica that moves to a node.
+// incomingReplica is a replica that is moving to a node.
 type incomingReplica struct {
 	group uint32
 	node  string
 }
 
-// maskPlannedChanges gives each group that is changing its leader the previous one. It returns a roster in which the moves that
-// have just finished are still moving.
+// maskPlannedChanges sets the leader of each group that is in a leadership transfer to the previous leader, by modifying groups.
+// It returns a copy of roster that lists the recently finished moves as still moving.
 func (t *transitions) maskPlannedChanges(now time.Time, roster raft.Roster, groups []Group) raft.Roster {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -54,7 +56,7 @@ func (t *transitions) maskPlannedChanges(now time.Time, roster raft.Roster, grou
 		if !usesPlacement(roster) || now.Sub(last.at) >= transitionTime {
 			continue
 		}
-		// A dead leader and a lost quorum are faults, and are shown at once. Every member has a report in meta.
+		// A dead leader and a lost quorum are real faults, and are shown at once. Every member has a report in meta.
 		isLive := slices.ContainsFunc(groups[MetaGroup].Reports, func(r raft.Report) bool { return r.Node == last.node && r.Live })
 		if isLive && !lacksQuorum(groupView(g)) {
 			groups[i].Status.LeaderNode = last.node
@@ -63,11 +65,11 @@ func (t *transitions) maskPlannedChanges(now time.Time, roster raft.Roster, grou
 	return roster
 }
 
-// usesPlacement reports whether the cluster places its shards, or will once it has enough members.
+// usesPlacement reports whether the cluster places its shards, or will do so once there are enough members.
 func usesPlacement(roster raft.Roster) bool { return roster.Placement != nil || roster.Replicas != 0 }
 
 func (t *transitions) withRecentMoves(now time.Time, roster raft.Roster) raft.Roster {
-	// Planned moves count too, because a small replica can move between two samples.
+	// Include the planned moves, because a small replica can start and finish its move between two samples.
 	unfinished := map[incomingReplica]bool{}
 	for _, m := range slices.Concat(roster.Moving, roster.Planned) {
 		unfinished[incomingReplica{m.Group, m.To}] = true

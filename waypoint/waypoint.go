@@ -35,64 +35,66 @@ const MetaGroup = rpc.MetaGroup
 // Slot returns the slot that a namespace hashes to. A new cluster with n shards assigns slot s to shard s%n + 1.
 func Slot(namespace string) int { return rpc.Slot(namespace) }
 
-// DiscardCache deletes the users, policy and addresses that a node has stored in Config.Dir. Call it before Open.
+// DiscardCache deletes the users, policy and addresses that a node has cached in Config.Dir. Call DiscardCache before Open.
 func DiscardCache(dir string) error { return storeclient.DiscardTable(dir) }
 
-// Network carries packets between waypoints. The router provides one.
+// Network carries packets between waypoints. The router implements Network.
 type Network = rpc.Network
 
 // Config configures a Waypoint. Network and Fatal are required.
 type Config struct {
-	// Store and Raft are nil on a node without replicas, whose client finds the leaders through the network. Such a
-	// node must set Incarnation, to a higher value at every start.
+	// Store and Raft are nil on a node without replicas, whose store client finds the leaders through the network. Such a node
+	// must set Incarnation, and must use a higher value at every start.
 	Store       *storage.Store
 	Raft        *raft.Node
 	Incarnation uint64
-	// Edge is set on an edge router, which reaches the store through its interior router. It has no replicas and no
-	// client, and uses the waypoint only for admin operations and its EdgeState.
+	// Edge is set on an edge router, which reaches the store through its interior router. An edge has no replicas and no store
+	// client, and uses the waypoint only for admin operations and for the EdgeState.
 	Edge    bool
 	Network Network
-	// Dir is the node's data directory, in which its router persists addresses and policies; default: none.
+	// Dir is the node's data directory, in which the router persists addresses and policies. By default, nothing is persisted.
 	Dir string
 
-	// Shards is the number of shards, which must be that of an existing cluster. The default is 3.
+	// Shards is the number of shards. In an existing cluster, Shards must equal the cluster's number. The default is 3.
 	Shards uint32
-	Policy model.Policy // Policy is the policy of a new cluster. An existing cluster logs how its own differs.
+	Policy model.Policy // Policy is the initial policy of a new cluster. An existing cluster only logs how its own policy differs.
 	// Guard receives the cluster's users, roles and grants, and limits the routers that are not members. The default
 	// trusts all routers.
 	Guard *auth.Guard
-	// If FirstAdminPassword is set, the user FirstAdmin is made an administrator when this node starts and the cluster has
-	// none.
+	// If FirstAdminPassword is set, and the cluster has no administrator when this node starts, the user FirstAdmin is made an
+	// administrator.
 	FirstAdmin         string
 	FirstAdminPassword *auth.Verifier
 	// ServiceAccountDir may hold a token and a ca.crt, with which this node fetches the keys of that token's issuer.
 	ServiceAccountDir string
-	// MaxSubscriptions bounds the subscriptions in the cluster. The value of meta's current leader applies. The default
-	// is 100,000.
+	// MaxSubscriptions is the maximum number of subscriptions in the cluster. The value on the node that currently leads meta
+	// applies. The default is 100,000.
 	MaxSubscriptions int
-	// MaxBacklogSeries bounds the non-empty backlogs of each shard that have metrics of their own. The default is 1,000.
+	// MaxBacklogSeries is the maximum number of non-empty backlogs in each shard that get their own metrics. The default is
+	// 1,000.
 	MaxBacklogSeries int
-	// UndeleteWindow is how long a deleted subscription can be restored with its backlog. The value of meta's current
-	// leader applies. Zero makes deletion permanent.
+	// UndeleteWindow is how long a deleted subscription can be restored with its backlog. The value on the node that currently
+	// leads meta applies. Zero makes deletion permanent.
 	UndeleteWindow time.Duration
-	// Memory must be the result of memory.Divide for Shards. Subscriptions is bounded by the value of meta's current leader.
-	// The default is that of a node with 1 GiB.
+	// Memory must be the result of memory.Divide for Shards. For Memory.Subscriptions, the value on the node that currently leads
+	// meta applies. The default is the budgets of a node with 1 GiB.
 	Memory memory.Budgets
 	// Clock measures this node's leases. The default is storeclient.BootClock.
 	Clock storeclient.Clock
-	// TimeScale divides the lease duration, the session timeouts and the time a publish waits for a leader. It is for
+	// TimeScale divides the lease duration, the session timeouts and the time that a publish waits for a leader. TimeScale is for
 	// tests, and must be the same on every node. Zero means 1.
 	TimeScale int
 
-	// Events, if set, receives the subscription events of the groups that this node leads. It must not block.
+	// Events, if set, receives the subscription events of the groups that this node leads. The function must not block.
 	Events func(admin.Event)
 
-	// TestHook is called before each step of a group's leader: "loop", and for shards "read". Tests block in it.
+	// TestHook is called before each step of a group's leader. step is "loop", or for shards also "read". Tests block in the hook
+	// to simulate a stall.
 	TestHook func(group uint32, step string)
 
 	Logger     *slog.Logger          // default: discards all records
 	Registerer prometheus.Registerer // default: no metrics
-	// Fatal is called when a replica cannot continue without diverging from the others. It must not return.
+	// Fatal is called when a replica cannot continue without diverging from the other replicas. Fatal must not return.
 	Fatal func(msg string, err error)
 }
 
@@ -115,7 +117,8 @@ func (c Config) Validate() error {
 	return nil
 }
 
-// Waypoint is a node's part of the store: its replicas, if it has any, and its client. It is safe for concurrent use.
+// Waypoint is a node's part of the store: the node's replicas, if any, and its store client. A Waypoint is safe for concurrent
+// use.
 type Waypoint struct {
 	cfg         Config
 	hub         *rpc.Hub
@@ -130,7 +133,7 @@ type Waypoint struct {
 	clientReady chan struct{}       // closed once client is set
 
 	stopMonitor    func() // nil on a node without replicas
-	stopSurvey     func() // likewise
+	stopSurvey     func() // nil on a node without replicas
 	stopFirstAdmin func() // nil without Config.FirstAdminPassword
 	stopKeyReports func() // nil without a hub
 	closeOnce      sync.Once
@@ -143,7 +146,7 @@ type metaReplica struct {
 	machine *meta.Machine
 	group   *raft.Group
 	leader  *meta.Leader
-	stop    func() // stops the leader and waits for it
+	stop    func() // stops the leader and waits until it has stopped
 }
 
 // shardReplica is this node's replica of a shard.
@@ -164,8 +167,8 @@ func (m shardMachine) Apply(b *storage.Batch, e raft.Entry) any {
 	return m.Machine.Apply(b, shard.Entry{Index: e.Index, Time: e.Time, Data: e.Data})
 }
 
-// Open starts the node's replicas and its client. It does not wait for the Raft cluster to form; until that has
-// happened, publishes to durable addresses wait.
+// Open starts the node's replicas and its store client. Open does not wait for the Raft cluster to form. Until the cluster has
+// formed, publishes to durable addresses wait.
 func Open(cfg Config) (*Waypoint, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -178,7 +181,9 @@ func Open(cfg Config) (*Waypoint, error) {
 	}
 	if cfg.Store != nil {
 		cfg.Incarnation = cfg.Store.Identity().Incarnation
-		if cfg.Raft.Formation().Generation > 0 { // a recovered node has formed already
+		// The node was restored or recovered. The wrapper has no effect on a recovered node, which has already formed its
+		// cluster.
+		if cfg.Raft.Formation().Generation > 0 {
 			cfg.Network = restoredNetwork{cfg.Network, cfg.Raft.Formed()}
 		}
 	}
@@ -318,12 +323,12 @@ func (w *Waypoint) openMeta() error {
 	return nil
 }
 
-// flushSeed flushes the state once meta knows the number of shards, so that checkShards finds the number after a crash.
-// The log has it too, but is replayed only when the node already takes part in the cluster.
+// flushSeed flushes meta's state as soon as meta knows the number of shards, so that checkShards finds the number after a crash.
+// The Raft log has the number too, but the log is replayed only when the node already takes part in the cluster.
 func flushSeed(ctx context.Context, m *meta.Machine, state *storage.State, log *slog.Logger) {
 	select {
 	case <-m.Seeded():
-		return // the number came from the disk, which may be too full for a needless flush
+		return // The number was loaded from disk. Skip the needless flush, for which the disk may be too full.
 	default:
 	}
 	select {
@@ -354,7 +359,7 @@ func (w *Waypoint) checkShards(m *meta.Machine) error {
 	return nil
 }
 
-// runUntilStopped starts run on a new goroutine. stop cancels its context and waits for it to return.
+// runUntilStopped starts run on a new goroutine. stop cancels the context of run, and waits for run to return.
 func runUntilStopped(run func(context.Context)) (stop func()) {
 	ctx, cancel := context.WithCancel(context.Background())
 	var wg sync.WaitGroup
@@ -427,28 +432,29 @@ func (w *Waypoint) Store() store.Store {
 	return w.client
 }
 
-// Locate reports whether publishes to an address are stored, as far as this node knows, and returns the address's shard
-// and the shard's leader, which is "" if there is none. It must not be called on an edge.
+// Locate returns the namespace of an address, its shard, and the shard's leader, which is "" if there is no leader. stored
+// reports whether publishes to the address are stored, as far as this node knows. Locate must not be called on an edge.
 func (w *Waypoint) Locate(address string) (namespace string, shard uint32, leader string, stored bool) {
 	return w.client.Locate(address)
 }
 
-// EdgeState is the persistent state of an edge; other nodes have none.
+// EdgeState returns the persistent state of an edge, or nil on any other node.
 func (w *Waypoint) EdgeState() *storeclient.EdgeState { return w.edge }
 
-// Close stops the client, the leaders and all sessions. ctx bounds the wait for outcomes that are not committed yet.
-// The caller then closes the Raft node and the store, in that order. Further calls do nothing.
+// Close stops the store client, the leaders and all sessions. ctx bounds the wait for outcomes that are not committed yet.
+// Afterward, the caller must close Config.Raft and then Config.Store. Further calls of Close do nothing.
 func (w *Waypoint) Close(ctx context.Context) (err error) {
 	w.closeOnce.Do(func() { err = w.close(ctx) })
 	return err
 }
 
-// releaseHolders lets the next leaders of this node's shards deliver in order; see leader.Leader.ReleaseHolders.
+// releaseHolders commits to this node's shards that the stopping router holds no more deliveries, so that the next leaders can
+// deliver in order. See leader.Leader.ReleaseHolders.
 func (w *Waypoint) releaseHolders(ctx context.Context) {
-	// A single shard without a leader can have used up ctx.
+	// Use a separate timeout, because waiting for a single shard without a leader can have used up ctx.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Second)
 	defer cancel()
-	// The shards work concurrently, so that one without a quorum does not use up the time of the others.
+	// Release concurrently, so that a shard without a quorum does not use up the time of the other shards.
 	var wg sync.WaitGroup
 	for _, s := range w.shards {
 		wg.Go(func() { s.leader.ReleaseHolders(ctx) })
@@ -472,7 +478,8 @@ func (w *Waypoint) close(ctx context.Context) (err error) {
 			err = fmt.Errorf("some outcomes may not be committed, so their messages will be redelivered: %w", err)
 		}
 		w.client.Close()
-		// The router accepts no more publishes, so new subscriptions need not wait for its lease to expire.
+		// The router accepts no more publishes. Withdraw its lease, so that new subscriptions need not wait for the lease to
+		// expire.
 		withdrawCtx, cancel := context.WithTimeout(ctx, time.Second)
 		defer cancel()
 		req := &pb.WithdrawRequest{Router: w.cfg.Network.Node(), Incarnation: w.cfg.Incarnation}

@@ -5,13 +5,14 @@ import (
 	"net/http"
 )
 
-// Account returns what a user holds. A user may request its own; any other needs the role monitor. It fails with
-// ErrNotFound unless the user exists or has left subscriptions or queues behind.
+// Account returns the resources that a user holds, such as connections, subscriptions and memory. Any user may request its own
+// account, but another user's account requires the role monitor. Account fails with [ErrNotFound] if the user does not exist and
+// has left no subscriptions or queues behind.
 func (c *Client) Account(ctx context.Context, ref NameRef) (Account, error) {
 	return call[Account](ctx, c, http.MethodGet, PathUser, ref)
 }
 
-// Account is what one user holds.
+// Account lists the resources that one user holds.
 type Account struct {
 	Name              string          `json:"name" doc:"User name."`
 	Removed           bool            `json:"removed,omitempty" doc:"The user does not exist, but subscriptions or queues are charged to its name."`
@@ -21,7 +22,7 @@ type Account struct {
 	UnreachableShards []uint32        `json:"unreachableShards,omitempty" doc:"Shards whose part of the usage is missing."`
 }
 
-// ResourceUsage is what one user holds of one resource.
+// ResourceUsage is the amount of one resource that one user holds, with the limits that apply.
 type ResourceUsage struct {
 	Resource string `json:"resource" doc:"The resource's name, as it appears in error messages."`
 	Node     string `json:"node,omitempty" doc:"Absent for a resource of the whole cluster."`
@@ -32,7 +33,7 @@ type ResourceUsage struct {
 	Bound    int64  `json:"bound,omitempty" doc:"The most that all users may hold together. Absent if unlimited."`
 }
 
-// Limit returns the lower of the cap and the shared bound, or 0 if there is neither.
+// Limit returns the lower of Cap and Bound, or 0 if the resource is unlimited.
 func (u ResourceUsage) Limit() int64 {
 	if u.Cap == 0 || u.Bound == 0 {
 		return max(u.Cap, u.Bound)
@@ -40,7 +41,7 @@ func (u ResourceUsage) Limit() int64 {
 	return min(u.Cap, u.Bound)
 }
 
-// Fraction returns how much of Limit the user holds, or 0 if there is no limit.
+// Fraction returns Used as a fraction of Limit, or 0 if there is no limit.
 func (u ResourceUsage) Fraction() float64 {
 	switch {
 	case u.Limit() == 0:
@@ -54,8 +55,8 @@ func (u ResourceUsage) Fraction() float64 {
 // PathAccounts is the path of Client.Accounts.
 const PathAccounts = "/v1/accounts"
 
-// Accounts summarizes each user that has connected to a running node, owns a subscription or queue, or has caps of its own.
-// It needs no quorum; see Omissions.
+// Accounts returns a summary for each user that has connected to a running node, owns a subscription or queue, or has individual
+// caps in the policy. Accounts works without a quorum, but the result may then be incomplete; see [Omissions].
 func (c *Client) Accounts(ctx context.Context) (AccountList, error) {
 	return call[AccountList](ctx, c, http.MethodGet, PathAccounts, nil)
 }
@@ -75,7 +76,7 @@ type AccountSummary struct {
 	Fullest       ResourceUsage `json:"fullest,omitzero" doc:"The resource nearest to its limit. Per-shard resources are ignored."`
 }
 
-// Consider makes u the fullest resource if it is nearer to its limit than the current one.
+// Consider sets a.Fullest to u if u is nearer to its limit than a.Fullest is.
 func (a *AccountSummary) Consider(u ResourceUsage) {
 	if u.Fraction() > a.Fullest.Fraction() {
 		a.Fullest = u

@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-// Paths of addresses. The address is a query parameter, because it may contain slashes.
+// URL paths of the operations on addresses. The address is a query parameter, because an address may contain slashes.
 const (
 	PathAddresses = "/v1/addresses"
 	PathAddress   = "/v1/address"
@@ -20,8 +20,9 @@ type ListAddressesRequest struct {
 	Limit    uint64 `json:"-" query:"limit" minimum:"1" maximum:"500" doc:"Page size. Default: 50."`
 }
 
-// Addresses returns a page of the addresses and patterns that have a link, a subscription, a queue or unrouted messages.
-// Those whose messages still reach no one come first. It needs no quorum; see Omissions.
+// Addresses returns a page of the addresses and patterns that have a link, a subscription, a queue or unrouted messages. A
+// message is unrouted if it had no receiver. Addresses for which [AddressSummary.ReachesNoOne] is true come first. The call works
+// without a quorum, but the result may then be incomplete; see [Omissions].
 func (c *Client) Addresses(ctx context.Context, req ListAddressesRequest) (AddressList, error) {
 	return call[AddressList](ctx, c, http.MethodGet, PathAddresses, req)
 }
@@ -45,7 +46,7 @@ type AddressList struct {
 	Omissions
 }
 
-// AddressSummary counts the users of an address at all nodes.
+// AddressSummary counts the publishers, subscribers and unrouted messages of an address across all nodes.
 type AddressSummary struct {
 	Address       string    `json:"address" doc:"An address or a pattern. _temp/NODE stands for all temporary addresses of a node."`
 	Queue         bool      `json:"queue,omitempty" doc:"The address has a queue."`
@@ -56,7 +57,7 @@ type AddressSummary struct {
 	LastUnrouted  time.Time `json:"lastUnrouted,omitzero" doc:"When the last unrouted message was published."`
 }
 
-// ReachesNoOne reports whether messages have gone unrouted, and the address still has no receiver.
+// ReachesNoOne reports whether messages to the address had no receiver, and the address still has no receiver.
 func (a AddressSummary) ReachesNoOne() bool {
 	return a.Unrouted > 0 && a.Subscribers == 0 && a.Subscriptions == 0
 }
@@ -66,16 +67,16 @@ type AddressRef struct {
 	Address string `json:"-" query:"address" required:"true" doc:"An address or a pattern."`
 }
 
-// Address returns who uses an address. Addresses need not be created, so one that no one uses is not an error.
-// It needs no quorum; see Omissions.
+// Address returns the publishers, subscribers and backlogs of an address. An unused address is not an error, because addresses do
+// not have to be created. The call works without a quorum, but the result may then be incomplete; see [Omissions].
 func (c *Client) Address(ctx context.Context, ref AddressRef) (Address, error) {
 	return call[Address](ctx, c, http.MethodGet, PathAddress, ref)
 }
 
-// MaxAddressRows bounds each list of an Address. Its counts are not bounded.
+// MaxAddressRows is the maximum length of each list in an [Address]. The counts in its AddressSummary are not limited.
 const MaxAddressRows = 100
 
-// Address lists the users of an address at all nodes.
+// Address lists the publishers, subscribers and backlogs of an address across all nodes.
 type Address struct {
 	AddressSummary
 	PublisherLinks  []Link                `json:"publisherLinks,omitempty" doc:"An anonymous link's counters cover all its addresses."`
@@ -86,14 +87,16 @@ type Address struct {
 	Omissions
 }
 
-// Refusal counts the refused messages of one user to one address at one node, until a day after the last one.
+// Refusal counts the messages from one user to one address that one node has refused. The node keeps the count until a day after
+// the last refusal.
 type Refusal struct {
 	UnroutedSource
 	Address string `json:"address" doc:"Where the messages were sent."`
 	Error   string `json:"error" doc:"Why the last message was refused, up to 300 bytes."`
 }
 
-// UnroutedSource counts the messages of one user at one node that had no receiver, or that a Refusal describes.
+// UnroutedSource counts the messages that one user published at one node, and that had no receiver. In a [Refusal], it counts
+// refused messages instead.
 type UnroutedSource struct {
 	Node        string    `json:"node" doc:"The node that the publishers were connected to."`
 	User        string    `json:"user" doc:"The publishers' user."`

@@ -18,8 +18,8 @@ const (
 	PathRouters = "/v1/routers"
 )
 
-// A change to users, roles, tokens or router grants is in force at every interior router with a lease when its request
-// returns. Edges follow within moments, and partitioned routers when they reconnect.
+// When a request that changes users, roles, tokens or router grants returns, the change is in force at every interior router that
+// has a lease. Edges apply the change moments later, and partitioned routers when they reconnect.
 
 // Identity describes the caller of a request.
 type Identity struct {
@@ -28,7 +28,7 @@ type Identity struct {
 	LoginRequired bool     `json:"loginRequired" doc:"False if this node gives anonymous callers every permission."`
 }
 
-// WhoAmI returns the identity of the client's credentials. It needs no role.
+// WhoAmI returns the user and the roles that the client's credentials belong to. The call requires no role.
 func (c *Client) WhoAmI(ctx context.Context) (Identity, error) {
 	return call[Identity](ctx, c, http.MethodGet, PathWhoAmI, nil)
 }
@@ -44,7 +44,7 @@ type DeleteRequest struct {
 	DryRun bool   `json:"-" query:"dry-run" doc:"Check the request, and remove nothing."`
 }
 
-// User is an account.
+// User is a user account, with its roles and a description of its credentials.
 type User struct {
 	Name        string   `json:"name" doc:"User name."`
 	Roles       []string `json:"roles" doc:"The user has the permissions of all these roles, and no others."`
@@ -54,7 +54,7 @@ type User struct {
 	Revokes     []string `json:"revokes,omitempty" doc:"Only from update-user: the passwords that the change makes invalid."`
 }
 
-// Users lists the users by name.
+// Users lists the users, sorted by name.
 func (c *Client) Users(ctx context.Context) ([]User, error) {
 	return call[[]User](ctx, c, http.MethodGet, PathUsers, nil)
 }
@@ -66,7 +66,7 @@ type CreateUserRequest struct {
 	Roles    []string `json:"roles,omitempty" doc:"Existing or built-in roles."`
 }
 
-// CreateUser adds a user. It fails with ErrConflict if the name is taken.
+// CreateUser adds a user. It fails with [ErrConflict] if the name is taken.
 func (c *Client) CreateUser(ctx context.Context, req CreateUserRequest) (User, error) {
 	return call[User](ctx, c, http.MethodPost, PathUsers, req)
 }
@@ -88,8 +88,8 @@ func (c *Client) UpdateUser(ctx context.Context, req UpdateUserRequest) (User, e
 	return call[User](ctx, c, http.MethodPatch, PathUser, req)
 }
 
-// DeleteUser removes a user with its tokens, and closes its connections. Its durable subscriptions remain. Removing the
-// last administrator fails with ErrConflict.
+// DeleteUser removes a user and the user's API tokens, and closes the user's connections. The user's durable subscriptions
+// remain. Removing the last administrator fails with [ErrConflict].
 func (c *Client) DeleteUser(ctx context.Context, req DeleteRequest) (User, error) {
 	return call[User](ctx, c, http.MethodDelete, PathUser, req)
 }
@@ -105,7 +105,7 @@ type Role struct {
 	BuiltIn     bool     `json:"builtIn,omitempty" doc:"It is monitor, operator, administrator or backup, and cannot be changed."`
 }
 
-// Roles lists the built-in roles, and then the others by name.
+// Roles lists the built-in roles, followed by the other roles sorted by name.
 func (c *Client) Roles(ctx context.Context) ([]Role, error) {
 	return call[[]Role](ctx, c, http.MethodGet, PathRoles, nil)
 }
@@ -120,7 +120,7 @@ type CreateRoleRequest struct {
 	Forward     []string `json:"forward,omitempty" doc:"Address patterns."`
 }
 
-// CreateRole adds a role. It fails with ErrConflict if the name is taken.
+// CreateRole adds a role. It fails with [ErrConflict] if the name is taken.
 func (c *Client) CreateRole(ctx context.Context, req CreateRoleRequest) (Role, error) {
 	return call[Role](ctx, c, http.MethodPost, PathRoles, req)
 }
@@ -140,12 +140,12 @@ func (c *Client) UpdateRole(ctx context.Context, req UpdateRoleRequest) (Role, e
 	return call[Role](ctx, c, http.MethodPatch, PathRole, req)
 }
 
-// DeleteRole removes a role. It fails with ErrConflict while a user has the role.
+// DeleteRole removes a role. It fails with [ErrConflict] while a user has the role.
 func (c *Client) DeleteRole(ctx context.Context, req DeleteRequest) (Role, error) {
 	return call[Role](ctx, c, http.MethodDelete, PathRole, req)
 }
 
-// Token is a credential for the admin API, with the permissions of its user.
+// Token is a credential for the admin API, and has the permissions of the user that it belongs to.
 type Token struct {
 	ID          string     `json:"id" doc:"Identifies the token. It is not secret."`
 	User        string     `json:"user" doc:"The user that it authenticates."`
@@ -167,7 +167,7 @@ type CreateTokenRequest struct {
 	Valid       string `json:"valid,omitempty" doc:"How long it is valid, such as 90d. By default it never expires."`
 }
 
-// CreateToken creates an API token. The result is the only copy of its secret.
+// CreateToken creates an API token. Save Token.Secret from the result, because the secret cannot be retrieved again.
 func (c *Client) CreateToken(ctx context.Context, req CreateTokenRequest) (Token, error) {
 	return call[Token](ctx, c, http.MethodPost, PathTokens, req)
 }
@@ -183,8 +183,8 @@ func (c *Client) DeleteToken(ctx context.Context, req DeleteTokenRequest) (Token
 	return call[Token](ctx, c, http.MethodDelete, PathToken, req)
 }
 
-// RouterGrant admits interior routers or edges that are not cluster members, and limits what they may do. It applies
-// only with cluster.tls, without which a router's name proves nothing.
+// RouterGrant admits interior routers or edges that are not cluster members, and limits what these routers may do. Grants apply
+// only with the setting cluster.tls, because a router cannot prove its name without TLS.
 type RouterGrant struct {
 	Name      string   `json:"name" doc:"Node name. A final * matches any suffix, and the longest matching name applies."`
 	Interior  bool     `json:"interior,omitempty" doc:"Admit an interior router, which can affect routing, instead of an edge."`
@@ -192,7 +192,7 @@ type RouterGrant struct {
 	Addresses []string `json:"addresses,omitempty" doc:"Address patterns that it may publish to, receive from and forward."`
 }
 
-// RouterGrants lists the router grants by name.
+// RouterGrants lists the router grants, sorted by name.
 func (c *Client) RouterGrants(ctx context.Context) ([]RouterGrant, error) {
 	return call[[]RouterGrant](ctx, c, http.MethodGet, PathRouters, nil)
 }

@@ -11,10 +11,10 @@ import (
 // PathBackup is the path of Backup.
 const PathBackup = "/v1/backup"
 
-// Backup starts a backup of the whole cluster on a member, and returns its stream, which the caller must close. Package
-// waypoint/backup reads and verifies it; a stream is complete only if it passes that check.
+// Backup starts a backup of the whole cluster on a member, and returns the backup as a stream, which the caller must close. Use
+// package waypoint/backup to read and verify the stream. A backup is complete only if it passes that verification.
 //
-// The member releases its snapshot when the stream is closed or has not been read for a minute.
+// The member releases its snapshot when the stream is closed, or has not been read for a minute.
 func (c *Client) Backup(ctx context.Context) (io.ReadCloser, error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	s := &backupStream{timeout: c.Timeout, cancel: cancel}

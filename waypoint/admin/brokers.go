@@ -26,24 +26,24 @@ type Broker struct {
 	HasCertificate bool     `json:"hasCertificate" doc:"Posthouse presents a client certificate."`
 }
 
-// BrokerList is the brokers and their rules.
+// BrokerList lists the external brokers and the broker rules.
 type BrokerList struct {
 	Brokers     []Broker           `json:"brokers" doc:"The brokers, by name."`
 	Rules       []BrokerRuleStatus `json:"rules" doc:"The rules, by name."`
 	Unreachable []Unreachable      `json:"unreachable,omitempty" doc:"Nodes whose bridges are missing from the list."`
 }
 
-// BrokerRuleStatus is a rule with its bridges.
+// BrokerRuleStatus is a broker rule, together with the state of the bridges that run the rule.
 type BrokerRuleStatus struct {
 	model.BrokerRule
 	Bridges []Bridge `json:"bridges" doc:"One bridge per direction, or more while the rule moves to another node."`
 }
 
-// Problem describes why the rule does not move messages, or returns "" if it does or only lacks consumers.
+// Problem describes why the rule does not move messages. It returns "" if the rule is working, or merely has no consumers.
 func (r *BrokerRuleStatus) Problem() string {
 	subject := fmt.Sprintf("the rule %q of broker %q", r.Name, r.Broker)
 	if r.Disabled {
-		// Its bridges may still be stopping.
+		// Ignore the rule's bridges, which may still be stopping.
 		return subject + " is disabled"
 	}
 	for _, b := range r.Bridges {
@@ -58,16 +58,17 @@ func (r *BrokerRuleStatus) Problem() string {
 	return ""
 }
 
-// States of a direction that no node reports.
+// Values of Bridge.State for a direction that no node reports.
 const (
-	BridgeUnassigned = "unassigned" // no reachable node runs it
-	BridgeDisabled   = "disabled"   // its rule is disabled
+	BridgeUnassigned = "unassigned" // no reachable node runs the bridge
+	BridgeDisabled   = "disabled"   // the rule is disabled
 )
 
-// ReasonBroker is the BlockedReason of a subscription whose broker rule does not move messages.
+// ReasonBroker is the BlockedReason.Reason of a subscription whose broker rule does not move messages.
 const ReasonBroker = "broker"
 
-// Bridge is one direction of a broker rule at the node that runs it. The counters restart when the rule moves.
+// Bridge is one direction of a broker rule, at the node that runs the rule. The counters restart from zero when the rule moves to
+// another node.
 type Bridge struct {
 	Direction model.BrokerMode `json:"direction" enum:"out,in" doc:"To the broker, or from it."`
 	State     string           `json:"state" enum:"connecting,active,no-consumers,blocked,down,unassigned,disabled" doc:"Its condition."`
@@ -88,7 +89,7 @@ type Bridge struct {
 	Notes []string `json:"notes,omitempty" doc:"Warnings, such as that a forwarding rule's backlog is new, was taken over, or has other limits."`
 }
 
-// Brokers returns the brokers and their rules, with the state of each rule. It needs no quorum.
+// Brokers returns the brokers and the broker rules, with the state of each rule. The call works without a quorum.
 func (c *Client) Brokers(ctx context.Context) (BrokerList, error) {
 	return call[BrokerList](ctx, c, http.MethodGet, PathBrokers, nil)
 }
@@ -100,7 +101,7 @@ type UpdateBrokerRuleRequest struct {
 	DryRun   bool  `json:"-" query:"dry-run" doc:"Report the effect, and change nothing."`
 }
 
-// BrokerRuleChange is a rule that was added or changed, with its effect.
+// BrokerRuleChange is a broker rule that was added or changed, with the effect of the change.
 type BrokerRuleChange struct {
 	model.BrokerRule
 	DryRun  bool            `json:"dryRun,omitempty" doc:"Nothing was changed."`
@@ -109,7 +110,7 @@ type BrokerRuleChange struct {
 	OnlyHistory string `json:"onlyHistory,omitempty" doc:"With mode in: a history's pattern, if the rule waits with only that."`
 }
 
-// WaitsFor explains that the rule will take no messages yet, or returns "".
+// WaitsFor explains why the rule will not take messages from the broker yet, or returns "" if the rule does not wait.
 func (c *BrokerRuleChange) WaitsFor() string {
 	if c.OnlyHistory == "" {
 		return ""
@@ -118,7 +119,8 @@ func (c *BrokerRuleChange) WaitsFor() string {
 		"to feed that, give the rule discard-unmatched", c.Name, c.OnlyHistory)
 }
 
-// BacklogAtRisk is a queue or subscription that drops messages if it is full while another one of its address has room.
+// BacklogAtRisk is a queue or subscription that a broker rule can overfill: the backlog drops messages if it is full while
+// another backlog of the same address has room.
 type BacklogAtRisk struct {
 	Name     string `json:"name" doc:"Subscription name."`
 	Owner    string `json:"owner" doc:"The subscription's owner."`

@@ -11,7 +11,7 @@ const (
 	PathRevokedCertificate  = PathRevokedCertificates + "/{serial}"
 )
 
-// RevokedCertificate is a client certificate with which no one can log in, whichever CA has signed it.
+// RevokedCertificate is a client certificate that cannot be used to log in, regardless of which CA has signed it.
 type RevokedCertificate struct {
 	Serial      string `json:"serial" doc:"The certificate's serial number in hexadecimal. A request may have colons in it."`
 	Description string `json:"description,omitempty" doc:"Whose it was, and why it is revoked. At most 256 bytes."`
@@ -22,18 +22,18 @@ type SerialRef struct {
 	Serial string `json:"-" path:"serial" doc:"The certificate's serial number in hexadecimal."`
 }
 
-// RevokedCertificates lists the revoked certificates by serial number.
+// RevokedCertificates lists the revoked certificates, sorted by serial number.
 func (c *Client) RevokedCertificates(ctx context.Context) ([]RevokedCertificate, error) {
 	return call[[]RevokedCertificate](ctx, c, http.MethodGet, PathRevokedCertificates, nil)
 }
 
-// RevokeCertificate refuses a client certificate, and closes the connections that logged in with it. Repeating it
-// replaces the description.
+// RevokeCertificate refuses further logins with a client certificate, and closes the connections that logged in with the
+// certificate. Revoking a certificate again replaces the description.
 func (c *Client) RevokeCertificate(ctx context.Context, req RevokedCertificate) (RevokedCertificate, error) {
 	return call[RevokedCertificate](ctx, c, http.MethodPost, PathRevokedCertificates, req)
 }
 
-// UnrevokeCertificate undoes RevokeCertificate. It fails with ErrNotFound if the certificate is not revoked.
+// UnrevokeCertificate undoes RevokeCertificate. It fails with [ErrNotFound] if the certificate is not revoked.
 func (c *Client) UnrevokeCertificate(ctx context.Context, ref SerialRef) (RevokedCertificate, error) {
 	return call[RevokedCertificate](ctx, c, http.MethodDelete, PathRevokedCertificate, ref)
 }

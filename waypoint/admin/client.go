@@ -1,11 +1,20 @@
 // Package admin is the Go client of the Posthouse admin API, and defines the API's requests and responses.
 //
-// Every node serves the API at admin.listen (127.0.0.1:8672 by default). A member answers for the whole cluster. [Client] has
-// one method per operation. A request that the node refuses returns an [*Error].
+// Every node serves the API at admin.listen (127.0.0.1:8672 by default), and any member of the cluster answers for the whole
+// cluster. [Client] has one method per operation:
 //
-// The struct tags are the source of the OpenAPI document that a node serves at /v1/openapi.json. A field tagged path or
-// query is a URL parameter, a field with a JSON name belongs to the body, and doc describes the field. Durations are
-// strings as in the configuration ("30s", "7d"), and sizes are in bytes.
+//	c := &admin.Client{URL: "http://127.0.0.1:8672", Token: token, Timeout: 10 * time.Second}
+//	sub, err := c.Subscription(ctx, admin.SubscriptionRef{Name: "billing"})
+//	if errors.Is(err, admin.ErrNotFound) {
+//		// The subscription does not exist.
+//	}
+//
+// When the node refuses a request, the method returns an [*Error]. Network errors, and error responses from a proxy, have other
+// types.
+//
+// The struct tags are the source of the OpenAPI document that a node serves at /v1/openapi.json. A field tagged path or query is
+// a URL parameter, a field with a JSON name belongs to the body, and the tag doc describes the field. Durations are strings as in
+// the configuration ("30s", "7d"), and sizes are in bytes.
 package admin
 
 import (
@@ -22,7 +31,8 @@ import (
 	"time"
 )
 
-// HeaderUser chooses the user whom an issuer's token logs in as. It is needed only if the token matches several.
+// HeaderUser is the HTTP header that chooses which user an issuer's token logs in as. The header is needed only if the token
+// matches several users. [Client] sets the header from Client.User.
 const HeaderUser = "Posthouse-User"
 
 // Paths on the admin listener.
@@ -57,14 +67,15 @@ const (
 	PathAMQP          = "/amqp" // AMQP 1.0 over WebSocket
 )
 
-// Client calls the admin API of one node. It is safe for concurrent use.
+// Client calls the admin API of one node. Only URL is required. A Client is safe for concurrent use.
 type Client struct {
 	// URL is the node's admin listener, such as "http://127.0.0.1:8672".
 	URL string
-	// Token, if set, is an API token. Otherwise User and Password, if set, are sent with HTTP basic authentication.
+	// Token, if set, is sent as a bearer token: an API token, or an issuer's token, for which User may choose the user (see
+	// HeaderUser). Otherwise User and Password, if set, are sent with HTTP basic authentication.
 	Token, User, Password string
-	// Timeout bounds each call. For TraceConnection it bounds only the start of the stream, and for Backup each wait for
-	// data. Zero means no bound.
+	// Timeout limits the duration of each request. For TraceConnection, Timeout limits only the wait for the stream to start, and
+	// for Backup each wait for data. Zero means no timeout.
 	Timeout time.Duration
 	// HTTPClient sends the requests. Nil means http.DefaultClient.
 	HTTPClient *http.Client
@@ -82,7 +93,7 @@ func call[Response any](ctx context.Context, c *Client, method, path string, req
 	return out, nil
 }
 
-// Get returns the undecoded response at a path such as PathMetrics. The path may have a query.
+// Get returns the raw response body of a GET request for a path such as [PathMetrics]. The path may include a query string.
 func (c *Client) Get(ctx context.Context, path string) ([]byte, error) {
 	return c.read(ctx, http.MethodGet, path, nil)
 }
@@ -106,7 +117,7 @@ func (c *Client) read(ctx context.Context, method, path string, req any) ([]byte
 	return data, nil
 }
 
-// send returns the body of a successful response. The caller must close it.
+// send sends a request, and returns the body of a successful response. The caller must close the body.
 func (c *Client) send(ctx context.Context, method, path string, req any) (io.ReadCloser, error) {
 	r, err := c.newRequest(ctx, method, path, req)
 	if err != nil {
@@ -121,14 +132,15 @@ func (c *Client) send(ctx context.Context, method, path string, req any) (io.Rea
 	}
 	defer resp.Body.Close()
 	e := &Error{}
-	if json.NewDecoder(resp.Body).Decode(e) != nil || e.Message == "" { // from a proxy, or from another kind of server
+	// A body that is not an Error comes from a proxy, or from another kind of server.
+	if json.NewDecoder(resp.Body).Decode(e) != nil || e.Message == "" {
 		return nil, fmt.Errorf("%s: %s", r.URL.Redacted(), resp.Status)
 	}
 	return nil, e
 }
 
-// newRequest builds an HTTP request from req, which is a request struct or nil. Fields tagged path replace their
-// placeholders in path, and non-zero fields tagged query become parameters. POST, PUT and PATCH send req as JSON.
+// newRequest builds an HTTP request from req, which is a request struct or nil. Fields tagged path replace their placeholders in
+// path, and non-zero fields tagged query become query parameters. POST, PUT and PATCH send req as JSON.
 func (c *Client) newRequest(ctx context.Context, method, path string, req any) (*http.Request, error) {
 	query := url.Values{}
 	var body []byte

@@ -39,7 +39,7 @@ type Node struct {
 	DiskTotal   int64 `json:"diskTotal,omitempty" doc:"Size of the data volume. Absent on a node without replicas."`
 }
 
-// Ready returns nil if the node is ready. Otherwise the error lists the reasons.
+// Ready returns nil if the node is ready. If the node is not ready, the error lists the reasons.
 func (c *Client) Ready(ctx context.Context) error {
 	_, err := call[Health](ctx, c, http.MethodGet, PathReady, nil)
 	return err
@@ -55,8 +55,8 @@ func (c *Client) Cluster(ctx context.Context) (Cluster, error) {
 	return call[Cluster](ctx, c, http.MethodGet, PathCluster, nil)
 }
 
-// ClusterDetails is like Cluster, and also queries each member for Member.Status and the rest of the conditions. A member
-// that hangs delays it by two seconds.
+// ClusterDetails is like [Client.Cluster], but also queries each member for Member.Status and for the conditions that only that
+// member knows. An unresponsive member delays the call by two seconds.
 func (c *Client) ClusterDetails(ctx context.Context) (Cluster, error) {
 	return call[Cluster](ctx, c, http.MethodGet, PathCluster, ClusterRequest{Details: true})
 }
@@ -121,25 +121,26 @@ func (c Cluster) NeededZones() (names []string) {
 	return names
 }
 
-// MemberState summarizes a member. The first of the constants that applies is its state.
+// MemberState summarizes the health of a member. A member has the first state that applies, in the order of the constants.
 type MemberState string
 
 // The states of a member.
 const (
-	MemberLeaving MemberState = "leaving" // it is being removed
-	MemberRefused MemberState = "refused" // it runs, but takes no part, usually because its settings, certificate or data do not fit
-	MemberDown    MemberState = "down"    // its replicas have not reported recently
-	MemberDamaged MemberState = "damaged" // one of its replicas is damaged, has stopped, or differs from the others
-	MemberJoining MemberState = "joining" // one of its replicas is not a voter yet
-	MemberBehind  MemberState = "behind"  // one of its replicas votes, but has not caught up
-	MemberDrained MemberState = "drained" // it votes, but takes no clients and avoids leading
+	MemberLeaving MemberState = "leaving" // the member is being removed
+	// The member is running but takes no part in the cluster, usually because its settings, certificate or data do not match.
+	MemberRefused MemberState = "refused"
+	MemberDown    MemberState = "down"    // the member's replicas have not reported recently
+	MemberDamaged MemberState = "damaged" // a replica is damaged, has stopped, or differs from the majority
+	MemberJoining MemberState = "joining" // a replica is not a voter yet
+	MemberBehind  MemberState = "behind"  // a replica is a voter, but has not caught up
+	MemberDrained MemberState = "drained" // the member votes, but accepts no clients and avoids leading
 	MemberVoter   MemberState = "voter"
 )
 
-// Healthy reports whether a member in this state is a live, intact and caught-up voter of its groups, and will stay one.
+// Healthy reports whether a member in this state is a live, intact and caught-up voter in its groups, and is not being removed.
 func (s MemberState) Healthy() bool { return s == MemberVoter || s == MemberDrained }
 
-// Member is a node that holds replicas.
+// Member is a node of the cluster. Members store the replicas.
 type Member struct {
 	Name        string      `json:"name" doc:"Node name."`
 	Zone        string      `json:"zone,omitempty" doc:"The member's zone setting."`
@@ -158,7 +159,7 @@ type Member struct {
 	Status       *Node  `json:"status,omitempty" doc:"Its own status. Present if details were requested and it has responded."`
 }
 
-// Group is a Raft group: meta or a shard.
+// Group is a Raft group: either meta, which holds the subscriptions, the policy and the users, or a shard, which stores messages.
 type Group struct {
 	ID       uint32    `json:"id" doc:"0 for meta, otherwise the shard number."`
 	Name     string    `json:"name" doc:"meta, or shard N."`
@@ -182,7 +183,7 @@ func (g Group) PlacedOn(member string) bool {
 	return g.Placement == nil || slices.Contains(g.Placement, member)
 }
 
-// Size returns the disk space of the group's largest live replica in bytes, or 0 if none is live.
+// Size returns the disk space in bytes of the group's largest live replica, or 0 if no replica is live.
 func (g Group) Size() (bytes int64) {
 	for _, r := range g.Replicas {
 		bytes = max(bytes, r.Bytes)
@@ -190,7 +191,7 @@ func (g Group) Size() (bytes int64) {
 	return bytes
 }
 
-// LiveReplica returns the member's replica, if that has reported recently.
+// LiveReplica returns the member's replica of the group. The result is false unless the replica has reported recently.
 func (g Group) LiveReplica(member string) (Replica, bool) {
 	if i := slices.IndexFunc(g.Replicas, func(r Replica) bool { return r.Node == member && r.Live }); i >= 0 {
 		return g.Replicas[i], true
@@ -221,7 +222,7 @@ type Replica struct {
 	TotalBytes  int64 `json:"totalBytes,omitempty" doc:"Estimated size of the snapshot that it is receiving."`
 }
 
-// ReplicaMove takes one replica of a shard from one member to another.
+// ReplicaMove describes the transfer of a shard's replica from one member to another.
 type ReplicaMove struct {
 	Shard   uint32 `json:"shard" doc:"Shard number."`
 	From    string `json:"from,omitempty" doc:"The member that gives up its replica. Absent if the shard gains one."`

@@ -6,7 +6,7 @@ import (
 	"slices"
 )
 
-// Condition is something about the cluster that an operator should know.
+// Condition is a problem that the cluster reports to operators, with a severity and a remedy.
 type Condition struct {
 	Kind     ConditionKind `json:"kind" doc:"What it is about, such as no-quorum. The guide to monitoring lists the kinds."`
 	Severity Severity      `json:"severity" enum:"critical,degraded,warning" doc:"How serious it is."`
@@ -24,7 +24,8 @@ func (c Condition) String() string { return c.Message + "; " + c.Remedy }
 // Line returns the severity, the message and the remedy.
 func (c Condition) Line() string { return string(c.Severity) + ": " + c.String() }
 
-// WithRemedy returns c with a remedy that is more specific than that of its kind. It formats as fmt.Sprintf does.
+// WithRemedy returns a copy of c in which a more specific remedy replaces the default of c.Kind. The remedy is formatted as by
+// fmt.Sprintf.
 func (c Condition) WithRemedy(format string, args ...any) Condition {
 	c.Remedy = fmt.Sprintf(format, args...)
 	return c
@@ -45,7 +46,7 @@ type Severity string
 const (
 	SeverityCritical Severity = "critical" // messages cannot be stored, or are at risk
 	SeverityDegraded Severity = "degraded" // the cluster serves, but tolerates fewer failures than it should
-	SeverityWarning  Severity = "warning"  // it needs attention, but fails no script
+	SeverityWarning  Severity = "warning"  // The condition needs attention, but the cluster counts as healthy.
 )
 
 // ConditionKind classifies conditions, for programs and metrics.
@@ -85,7 +86,7 @@ const (
 	remedyRenew = "replace the file, which is reloaded without a restart; see `posthouse cert renew --help`"
 )
 
-// ConditionKinds has the severity and the usual remedy of each kind, the most urgent first. It must not be modified.
+// ConditionKinds lists the severity and the default remedy of each kind, the most urgent kind first. Do not modify the slice.
 var ConditionKinds = []Condition{
 	{Kind: NotAMember, Severity: SeverityCritical, Remedy: remedyLog},
 	{Kind: NoQuorum, Severity: SeverityCritical, Remedy: "start the missing members with their data directories, or restore the " +
@@ -114,30 +115,32 @@ var ConditionKinds = []Condition{
 	{Kind: Configuration, Severity: SeverityWarning, Remedy: "correct the node's settings, and restart it"},
 }
 
-// rank returns the position of k in ConditionKinds, or -1 for a kind of a later version.
+// rank returns the position of k in ConditionKinds, or -1 for a kind that only a later version of Posthouse knows.
 func (k ConditionKind) rank() int {
 	return slices.IndexFunc(ConditionKinds, func(c Condition) bool { return c.Kind == k })
 }
 
-// Newf returns a condition of one of the ConditionKinds. It formats the message as fmt.Sprintf does.
+// Newf returns a condition of kind k, with a message that is formatted as by fmt.Sprintf. Newf panics if k is not in
+// [ConditionKinds].
 func (k ConditionKind) Newf(format string, args ...any) Condition {
 	c := ConditionKinds[k.rank()]
 	c.Message = fmt.Sprintf(format, args...)
 	return c
 }
 
-// The values of Cluster.Health that are not the kind of a critical condition.
+// Values of Cluster.Health. If there is a critical condition, Cluster.Health is that condition's kind instead.
 const (
 	Healthy  = "healthy"
 	Degraded = "degraded"
 )
 
-// AddConditions adds to c.Conditions, and derives c.Health and c.Degraded from the whole list.
+// AddConditions adds conditions to c.Conditions, sorts the list by urgency, and derives c.Health and c.Degraded from the whole
+// list.
 func (c *Cluster) AddConditions(more ...Condition) {
 	c.Conditions = append(append([]Condition{}, c.Conditions...), more...)
 	slices.SortStableFunc(c.Conditions, func(a, b Condition) int { return cmp.Compare(uint(a.Kind.rank()), uint(b.Kind.rank())) })
 	problems := c.Problems()
-	// Full disks must not forbid the restarts that enlarge them.
+	// CannotStore does not set Degraded, because operators may have to restart nodes to enlarge the full disks.
 	c.Degraded = slices.ContainsFunc(problems, func(p Condition) bool { return p.Kind != CannotStore })
 	switch {
 	case len(problems) == 0:
@@ -159,7 +162,7 @@ func (c Cluster) Warnings() []Condition {
 	return slices.DeleteFunc(slices.Clone(c.Conditions), func(x Condition) bool { return x.Severity != SeverityWarning })
 }
 
-// Sentences returns the String of each condition.
+// Sentences returns the result of [Condition.String] for each condition.
 func Sentences(conditions []Condition) (sentences []string) {
 	for _, c := range conditions {
 		sentences = append(sentences, c.String())

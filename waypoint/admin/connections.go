@@ -17,13 +17,13 @@ const PathConnection = PathConnections + "/{node}/{number}"
 // MaxPageSize is the maximum number of connections or links in a page.
 const MaxPageSize = 500
 
-// ConnectionRef identifies a client connection. Numbers are unique until the node restarts.
+// ConnectionRef identifies a client connection. A node does not reuse a connection number until the node restarts.
 type ConnectionRef struct {
 	Node   string `json:"-" path:"node" doc:"First part of the connection ID, NODE/NUMBER."`
 	Number uint64 `json:"-" path:"number" doc:"Second part of the connection ID, NODE/NUMBER."`
 }
 
-// ParseConnectionID parses a connection ID of the form NODE/NUMBER.
+// ParseConnectionID parses a connection ID of the form NODE/NUMBER. It fails with [ErrInvalid] if id has another form.
 func ParseConnectionID(id string) (ConnectionRef, error) {
 	if i := strings.LastIndexByte(id, '/'); i > 0 {
 		if number, err := strconv.ParseUint(id[i+1:], 10, 64); err == nil {
@@ -36,8 +36,8 @@ func ParseConnectionID(id string) (ConnectionRef, error) {
 // ID returns the connection ID, NODE/NUMBER.
 func (r ConnectionRef) ID() string { return r.Node + "/" + strconv.FormatUint(r.Number, 10) }
 
-// MinStall is how long a link must have been stalled to pass the filter ListConnectionsRequest.Stalled. A consumer that is
-// merely slow stalls briefly after each message.
+// MinStall is how long a link must have been stalled to match the filter ListConnectionsRequest.Stalled. Shorter stalls are
+// ignored, because a consumer that is merely slow stalls briefly after each message.
 const MinStall = 3 * time.Second
 
 // ListConnectionsRequest is the request of Client.Connections.
@@ -50,7 +50,8 @@ type ListConnectionsRequest struct {
 	After   string `json:"-" query:"after" doc:"The value of next from the previous page."`
 }
 
-// Connections returns a page of the client connections of all nodes, ordered by node and number.
+// Connections returns a page of the client connections of all nodes, ordered by node and number. To get the next page, set
+// req.After to the result's Next.
 func (c *Client) Connections(ctx context.Context, req ListConnectionsRequest) (Connections, error) {
 	return call[Connections](ctx, c, http.MethodGet, PathConnections, req)
 }
@@ -97,7 +98,7 @@ type Connection struct {
 	QueuedBytes int64   `json:"queuedBytes" doc:"Their size."`
 }
 
-// Traffic counts one direction of a connection.
+// Traffic counts the traffic in one direction of a connection.
 type Traffic struct {
 	Frames     uint64 `json:"frames" doc:"Frames since the connection opened."`
 	Bytes      uint64 `json:"bytes" doc:"Bytes since the connection opened."`
@@ -111,7 +112,7 @@ type CloseConnectionRequest struct {
 	Reason string `json:"-" query:"reason" doc:"The text sent to the client: at most 256 bytes of UTF-8."`
 }
 
-// CloseConnection closes a client connection with amqp:connection:forced, and returns its last state.
+// CloseConnection closes a client connection with the error amqp:connection:forced, and returns the connection's last state.
 func (c *Client) CloseConnection(ctx context.Context, req CloseConnectionRequest) (Connection, error) {
 	return call[Connection](ctx, c, http.MethodDelete, PathConnection, req)
 }
@@ -123,7 +124,8 @@ type ListLinksRequest struct {
 	Subscription string `json:"-" query:"subscription" doc:"List only the links to a durable subscription or queue with this name."`
 }
 
-// Links returns a page of the client links of all nodes, ordered by connection.
+// Links returns a page of the client links of all nodes, ordered by connection. To get the next page, set req.After to the
+// result's Next.
 func (c *Client) Links(ctx context.Context, req ListLinksRequest) (Links, error) {
 	return call[Links](ctx, c, http.MethodGet, PathLinks, req)
 }
@@ -172,7 +174,7 @@ type Link struct {
 	Stalled *LinkStall `json:"stalled,omitempty" doc:"Present while the link has work and makes no progress."`
 }
 
-// LinkStall describes a link that has work and makes no progress.
+// LinkStall describes a link that has pending work but makes no progress.
 type LinkStall struct {
 	Since  time.Time `json:"since" doc:"When the stall began."`
 	Reason string    `json:"reason" doc:"The reason in words."`
@@ -198,7 +200,7 @@ func (c *Client) TraceConnection(ctx context.Context, req TraceRequest) (*FrameS
 	return &FrameStream{body, json.NewDecoder(body), cancel}, nil
 }
 
-// FrameStream is a running trace. The caller must close it.
+// FrameStream is a running trace of a connection. The caller must close the stream.
 type FrameStream struct {
 	body    io.Closer
 	decoder *json.Decoder

@@ -6,8 +6,9 @@ import (
 	"time"
 )
 
-// DropFilter selects some of a subscription's drops. The zero value selects all. Drops are recorded in runs, and a run that
-// overlaps the period is selected as a whole.
+// DropFilter selects some of a subscription's dropped messages. The zero value selects all. The drop log records drops in
+// extents, which are consecutive drops with the same cause and state. An extent that overlaps the period from Since to Until is
+// selected as a whole.
 type DropFilter struct {
 	Since string `json:"-" query:"since" doc:"Only drops from this time on: an RFC 3339 time, or a duration ago such as 2h."`
 	Until string `json:"-" query:"until" doc:"Only drops up to this time, in the same form."`
@@ -20,7 +21,7 @@ type DropsRequest struct {
 	DropFilter
 }
 
-// Drops lists what a subscription has dropped.
+// Drops lists the messages that a subscription has dropped, in groups by cause and time.
 func (c *Client) Drops(ctx context.Context, req DropsRequest) (Drops, error) {
 	return call[Drops](ctx, c, http.MethodGet, PathSubscription+"/drops", req)
 }
@@ -61,16 +62,18 @@ type RedeliverRequest struct {
 	CountedBytes    uint64 `json:"-" query:"counted-bytes" doc:"Their size."`
 }
 
-// Redeliver appends copies of one page of kept messages to their subscription's backlog. It is safe to repeat.
-// RedeliverAll handles all pages.
+// Redeliver appends copies of one page of recoverable dropped messages to the subscription's backlog. Repeating a request is
+// safe. Most callers should use [Client.RedeliverAll], which handles paging and retries.
 func (c *Client) Redeliver(ctx context.Context, req RedeliverRequest) (RedeliverPage, error) {
 	return call[RedeliverPage](ctx, c, http.MethodPost, PathSubscription+"/redeliver", req)
 }
 
-// FullOfRuns is the RedeliverPage.Full of a selection that would split the drop log into more runs than the nodes can record.
+// FullOfRuns is the value of RedeliverPage.Full when redelivering the selected messages would split the drop log into more
+// extents than the nodes have memory for.
 const FullOfRuns = "memory"
 
-// RedeliverPage is the result of Client.Redeliver. A page may be empty without being the last.
+// RedeliverPage is the result of Client.Redeliver. A page may be empty even though more pages follow, so continue until Next is
+// 0.
 type RedeliverPage struct {
 	Amount
 	Next     uint64 `json:"next,omitempty" doc:"The value of from for the next page. Absent on the last page."`

@@ -5,7 +5,7 @@ import (
 	"net/http"
 )
 
-// EditSubscriptionRequest is the request of Client.EditSubscription. An absent field changes nothing.
+// EditSubscriptionRequest is the request of Client.EditSubscription. A nil field leaves that part of the subscription unchanged.
 type EditSubscriptionRequest struct {
 	SubscriptionRef
 	Address         *string  `json:"address,omitempty" doc:"Replaces all addresses: an address, a pattern, or a comma-separated list of them."`
@@ -26,9 +26,9 @@ type SubscriptionEdit struct {
 	BrokerRules []BrokerRuleChange `json:"brokerRules,omitempty" doc:"The rules that fill a new address, and can make a backlog drop messages."`
 }
 
-// EditSubscription changes the addresses or the selector of a durable subscription, or makes it shared. The subscription keeps
-// its backlog and its consumers. The change applies to every publish after the call returns. After ErrUnavailable it may still
-// take effect.
+// EditSubscription changes the addresses or the selector of a durable subscription, or makes the subscription shared. The
+// subscription keeps its backlog and its consumers. The change applies to every message that is published after the call returns.
+// After [ErrUnavailable], the change may still take effect.
 func (c *Client) EditSubscription(ctx context.Context, req EditSubscriptionRequest) (SubscriptionEdit, error) {
 	return call[SubscriptionEdit](ctx, c, http.MethodPost, PathSubscription+"/edit", req)
 }

@@ -5,13 +5,14 @@ import (
 	"net/http"
 )
 
-// Error is the body of every response that is not 2xx. Use errors.Is with the values below to test for its kind.
+// Error is an error that a node has returned. It is the body of every response whose status is not 2xx. To test for a kind of
+// error, use errors.Is with a value such as [ErrNotFound].
 type Error struct {
 	Condition string `json:"condition" doc:"AMQP error condition, such as amqp:not-found."`
 	Message   string `json:"message" doc:"What failed, for people."`
 }
 
-// Kinds of errors, one per HTTP status. An Error matches the kind that has the same StatusCode.
+// The kinds of errors, one for each HTTP status. With errors.Is, an Error matches the kind that has the same StatusCode.
 var (
 	ErrInvalid         = &Error{"amqp:invalid-field", "invalid request"}
 	ErrUnauthenticated = &Error{"posthouse:unauthenticated", "login required"}
@@ -23,7 +24,7 @@ var (
 	ErrUnavailable = &Error{"posthouse:unavailable", "unavailable"}
 )
 
-// ConditionNotReady is the condition of a failed readiness check. Its kind is ErrUnavailable.
+// ConditionNotReady is the Error.Condition of a failed readiness check. Such an error matches [ErrUnavailable].
 const ConditionNotReady = "posthouse:not-ready"
 
 // Errorf returns an Error with the condition of kind and a formatted message.

@@ -2,11 +2,12 @@ package admin
 
 import "time"
 
-// EventsAddress is the topic on which nodes publish subscription events. Any client may subscribe to it, also durably.
+// EventsAddress is the topic on which nodes publish subscription events. Any client may subscribe to the topic, with a durable or
+// a non-durable subscription.
 const EventsAddress = "$events.subscription"
 
-// Event reports a change in a subscription. It is the JSON body of a message on EventsAddress. The message also carries
-// the first three fields as application properties.
+// Event reports a change in a subscription. An Event is the JSON body of a message on [EventsAddress]. The message also carries
+// the first three fields as the application properties "event", "subscription" and "address".
 type Event struct {
 	Event        string    `json:"event" doc:"The kind of event. The API description lists the values."`
 	Subscription string    `json:"subscription" doc:"Subscription name."`

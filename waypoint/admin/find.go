@@ -36,13 +36,17 @@ type Finding struct {
 	DropInfo
 }
 
-// Find returns a page of the states of a message in the subscriptions of its address. A page may be empty without being
-// the last. Only stored messages are found by their ID, so an empty result proves nothing.
+// Find looks up a message, and returns a page of the message's states in the subscriptions of its address. A page may be empty
+// even though more pages follow, so continue until Next is 0, or use [Client.FindAll].
+//
+// A search by MessageID finds only messages that are still stored, so an empty result does not prove that the message was never
+// published.
 func (c *Client) Find(ctx context.Context, req FindRequest) (Findings, error) {
 	return call[Findings](ctx, c, http.MethodGet, PathFind, req)
 }
 
-// FindAll joins the pages of Find, for as long as proceed returns true for the result so far.
+// FindAll calls [Client.Find] for each page, and returns the combined result. Before each further page, FindAll calls proceed
+// with the result so far, and stops if proceed returns false. proceed must not be nil.
 func (c *Client) FindAll(ctx context.Context, req FindRequest, proceed func(Findings) bool) (Findings, error) {
 	all := Findings{Findings: []Finding{}}
 	for {

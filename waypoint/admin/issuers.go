@@ -7,10 +7,10 @@ import (
 	"time"
 )
 
-// PathIssuers is the path of the token issuers. Only a manifest changes them.
+// PathIssuers is the path of the token issuers. To change the issuers, apply a manifest.
 const PathIssuers = "/v1/issuers"
 
-// Issuer is an identity provider whose tokens log users in.
+// Issuer is an identity provider whose tokens (JWTs) users can log in with.
 type Issuer struct {
 	Name       string     `json:"name" doc:"The issuer's name."`
 	URL        string     `json:"url" doc:"The iss claim of its tokens."`
@@ -21,7 +21,7 @@ type Issuer struct {
 	Error      string     `json:"error,omitempty" doc:"Why the latest fetch has failed."`
 }
 
-// Issuers lists the issuers by name.
+// Issuers lists the issuers, sorted by name.
 func (c *Client) Issuers(ctx context.Context) ([]Issuer, error) {
 	return call[[]Issuer](ctx, c, http.MethodGet, PathIssuers, nil)
 }
@@ -41,7 +41,7 @@ type ManifestIssuer struct {
 	ConsoleScopes   []string `json:"consoleScopes,omitempty" doc:"The scopes that the console requests besides openid."`
 }
 
-// Login lets the holders of an issuer's tokens log in as a user if a claim has a value.
+// Login lets the holder of an issuer's token log in as a user, if the token's Claim has the given Value.
 type Login struct {
 	Issuer string `json:"issuer" doc:"The issuer's name."`
 	Claim  string `json:"claim" doc:"A claim such as sub or groups, or a dotted path."`

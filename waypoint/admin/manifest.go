@@ -12,7 +12,7 @@ import (
 // PathManifest is the path of the cluster's manifest.
 const PathManifest = "/v1/manifest"
 
-// The sections of a manifest. Their names are the top-level keys of a manifest file.
+// The sections of a manifest. The names are the top-level keys of a manifest file.
 const (
 	SectionDefault       = "default"
 	SectionPolicies      = "policies"
@@ -42,8 +42,8 @@ func policySections() []string {
 	return []string{SectionDefault, SectionPolicies, SectionDefaultUser, SectionUsers}
 }
 
-// Manifest describes what operators configure in a cluster. Each object in it is complete: a field that it omits is
-// unset.
+// Manifest describes the desired configuration of a cluster. Each object in a manifest is complete: a field that the object omits
+// becomes unset.
 type Manifest struct {
 	Sections []string `json:"sections" doc:"The sections to apply, named as in a manifest file. Other sections stay unchanged."`
 
@@ -66,13 +66,13 @@ func (m *Manifest) HasOnlyPolicy() bool {
 	return len(m.Sections) > 0 && len(m.Users) == 0 && !slices.ContainsFunc(m.Sections, isOther)
 }
 
-// Secret is a password or a PEM text in a manifest. The zero value means that there is none.
+// Secret is a password or a PEM text in a manifest. The zero value means that there is no secret.
 type Secret struct {
 	Value string `json:"value,omitempty" doc:"The secret. No response contains it."`
 	Keep  bool   `json:"keep,omitempty" doc:"Keep the cluster's secret, which must exist."`
 }
 
-// ManifestUser is a user in a manifest. Its caps are part of the policy.
+// ManifestUser is a user in a manifest. The user's caps are in Manifest.Policy.
 type ManifestUser struct {
 	Name        string   `json:"name" doc:"User name."`
 	Roles       []string `json:"roles,omitempty" doc:"The user's roles."`
@@ -101,7 +101,8 @@ type ManifestBroker struct {
 	Key         Secret   `json:"key,omitzero" doc:"The certificate's PEM private key."`
 }
 
-// Manifest returns the cluster's manifest, in which every secret is Keep. Applying it changes nothing.
+// Manifest returns the cluster's current configuration as a manifest. Each secret has Keep set instead of a Value, so applying
+// the manifest changes nothing.
 func (c *Client) Manifest(ctx context.Context) (Manifest, error) {
 	return call[Manifest](ctx, c, http.MethodGet, PathManifest, nil)
 }
@@ -116,7 +117,7 @@ type ApplyRequest struct {
 	Delete ObjectRef `json:"delete,omitzero" doc:"One object to delete, as pruning would. The manifest must then be empty."`
 }
 
-// The kinds of objects that an ObjectRef can name. They are also values of Change.Kind.
+// The kinds of objects that an ObjectRef can name. These constants are also values of Change.Kind.
 const (
 	KindBroker     = "broker"
 	KindBrokerRule = "broker-rule"
@@ -129,16 +130,17 @@ type ObjectRef struct {
 	Name string `json:"name" doc:"Its name."`
 }
 
-// Apply validates a whole manifest, and then changes the cluster to match it. It does not ask before it drops messages;
-// a dry run reports those. Repeating a request is safe.
+// Apply validates a whole manifest, and then changes the cluster to match the manifest. Apply does not ask for confirmation
+// before a change drops messages, so use req.DryRun to see such drops first. Repeating a request is safe.
 //
-// An invalid manifest, and a failure after the first change, are reported in the result with the details; see
-// ApplyResult.Err. If the manifest would change the policy and has an outdated version, Apply fails with ErrConflict.
+// Check [ApplyResult.Err] as well as the returned error: an invalid manifest, and a failure after the first change, are reported
+// in the result, with the details. If the manifest would change the policy and has an outdated policy version, Apply fails with
+// [ErrConflict].
 func (c *Client) Apply(ctx context.Context, req ApplyRequest) (ApplyResult, error) {
 	return call[ApplyResult](ctx, c, http.MethodPost, PathManifest, req)
 }
 
-// ApplyResult is what applying a manifest has done, or would do.
+// ApplyResult describes what applying a manifest has done, or would do in a dry run.
 type ApplyResult struct {
 	DryRun    bool      `json:"dryRun,omitempty" doc:"Nothing was changed."`
 	Error     string    `json:"error,omitempty" doc:"Why the manifest was not applied, or only in part."`
@@ -152,7 +154,7 @@ type ApplyResult struct {
 	BrokerRules []BrokerRuleChange `json:"brokerRules,omitempty" doc:"The rules that start, change, or get another backlog to fill."`
 }
 
-// Err returns the result's error and problems as an *Error, or nil if it has none.
+// Err returns the result's error and problems as an [*Error], or nil if the request succeeded.
 func (r *ApplyResult) Err() error {
 	if r.Error == "" {
 		return nil

@@ -5,10 +5,11 @@ import (
 	"net/http"
 )
 
-// ChangeMembers commits a change to the cluster's member list. It returns before the replicas have been copied or
-// removed: the cluster does that in the background, and Cluster shows the progress. Repeating a request is safe.
+// ChangeMembers commits a change to the cluster's member list. The call returns before the replicas have been copied or removed.
+// The cluster does that work in the background, and [Client.Cluster] shows the progress. Repeating a request is safe.
 //
-// A change that is invalid or would lose a quorum fails with ErrConflict. Without a quorum the error is ErrUnavailable.
+// A change that is invalid or would lose a quorum fails with [ErrConflict]. If the cluster has no quorum, the error is
+// [ErrUnavailable].
 func (c *Client) ChangeMembers(ctx context.Context, req ChangeMembersRequest) (MemberChange, error) {
 	return call[MemberChange](ctx, c, http.MethodPost, PathMembers, req)
 }

@@ -16,7 +16,7 @@ type PublishRequest struct {
 	Properties  map[string]string `json:"properties,omitempty" secret:"true" doc:"Application properties."`
 }
 
-// Publish sends one durable message as the calling user, and returns once it is accepted. It is meant for tests;
+// Publish sends one durable message as the calling user, and returns once the message is accepted. Publish is meant for tests;
 // applications should use AMQP.
 func (c *Client) Publish(ctx context.Context, req PublishRequest) (PublishResult, error) {
 	return call[PublishResult](ctx, c, http.MethodPost, PathMessages, req)
@@ -41,8 +41,9 @@ type PeekRequest struct {
 	DropFilter
 }
 
-// Peek returns a page of a backlog without consuming it. With a selector, one call searches about 16 MiB of the backlog.
-// A page can then, or with Dropped, be empty without being the last, so continue until Next is 0.
+// Peek returns a page of a backlog without consuming the messages. With a selector, one call searches about 16 MiB of the
+// backlog. With a selector or with req.Dropped, a page may be empty even though more pages follow. Set req.At to the result's
+// Next, and continue until Next is 0.
 func (c *Client) Peek(ctx context.Context, req PeekRequest) (Messages, error) {
 	return call[Messages](ctx, c, http.MethodGet, PathSubscription+"/messages", req)
 }
@@ -54,7 +55,7 @@ type Messages struct {
 	Searched uint64    `json:"searched,omitempty" doc:"With a selector, the number of messages that were searched for this page."`
 }
 
-// Append extends m by the page that follows it.
+// Append adds the next page to m.
 func (m *Messages) Append(page Messages) {
 	m.Messages = append(m.Messages, page.Messages...)
 	m.Searched += page.Searched
@@ -78,7 +79,7 @@ type Message struct {
 	DropInfo
 }
 
-// DropInfo describes a message that is dropped, or is the copy of one that was.
+// DropInfo describes a dropped message, or the redelivered copy of a dropped message.
 type DropInfo struct {
 	Cause   string     `json:"cause,omitempty" doc:"Why it was dropped."`
 	Dropped *time.Time `json:"dropped,omitempty" doc:"When it was dropped, within the run of drops that it belongs to."`
@@ -96,7 +97,8 @@ type ExportRequest struct {
 	DropFilter
 }
 
-// Export returns a page of a backlog's encoded messages without consuming them.
+// Export returns a page of a backlog's messages in their AMQP encoding, without consuming the messages. A large message may span
+// several pages. To get the next page, set req.At and req.Offset to the result's Next and NextOffset.
 func (c *Client) Export(ctx context.Context, req ExportRequest) (ExportPage, error) {
 	return call[ExportPage](ctx, c, http.MethodGet, PathSubscription+"/export", req)
 }
@@ -195,7 +197,8 @@ type RequeueRequest struct {
 	DryRun       bool   `json:"-" query:"dry-run" doc:"Check the request, but not each message, and move nothing."`
 }
 
-// Requeue moves a batch of dead letters back to the subscriptions that they came from.
+// Requeue moves a batch of dead letters back to their original subscriptions, or to the address req.To. To move the next batch,
+// set req.At to the result's Next.
 func (c *Client) Requeue(ctx context.Context, req RequeueRequest) (RequeueResult, error) {
 	return call[RequeueResult](ctx, c, http.MethodPost, PathSubscription+"/requeue", req)
 }
@@ -208,7 +211,7 @@ type RequeueResult struct {
 	Next     uint64           `json:"next,omitempty" doc:"The value of at for the next batch. Absent after the last."`
 }
 
-// RequeueFailure is a dead letter that stays in its queue.
+// RequeueFailure describes a dead letter that could not be requeued, and so stays in the dead-letter queue.
 type RequeueFailure struct {
 	Seq   uint64 `json:"seq" doc:"Its sequence number in the dead-letter queue."`
 	Error string `json:"error" doc:"Why it could not be moved."`

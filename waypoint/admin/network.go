@@ -65,7 +65,7 @@ type StorePath struct {
 	NetworkPath
 }
 
-// TracePaths is like Paths, and also measures the round-trip time to each node on the paths.
+// TracePaths is like [Client.Paths], but also measures the round-trip time to each node on the paths.
 func (c *Client) TracePaths(ctx context.Context, req PathsRequest) (NetworkTrace, error) {
 	return call[NetworkTrace](ctx, c, http.MethodGet, PathNetworkTrace, req)
 }

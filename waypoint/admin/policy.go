@@ -15,7 +15,7 @@ func (c *Client) Policy(ctx context.Context) (PolicyDocument, error) {
 	return call[PolicyDocument](ctx, c, http.MethodGet, PathPolicy, nil)
 }
 
-// PolicyManifest returns the manifest that has only a policy, with its version.
+// PolicyManifest returns a manifest that contains only the policy p, including p.Version.
 func PolicyManifest(p PolicyDocument) Manifest {
 	return Manifest{Sections: policySections(), Policy: p}
 }
@@ -26,13 +26,16 @@ type SetPolicyRequest struct {
 	DryRun bool // report what would change, and change nothing
 }
 
-// SetPolicy applies and prunes a PolicyManifest, which replaces the whole policy except for its broker rules. It returns when
-// every node with a lease applies it. If the policy has a version and another version is in force, it fails with ErrConflict.
+// SetPolicy replaces the whole policy, except for the broker rules, by applying a [PolicyManifest] with pruning. The call returns
+// when the new policy is in force at every node that has a lease.
+//
+// If req.Policy.Version is set and a different version is in force, SetPolicy fails with [ErrConflict]. To avoid overwriting a
+// concurrent change, modify the result of [Client.Policy], which includes the version.
 func (c *Client) SetPolicy(ctx context.Context, req SetPolicyRequest) (PolicyChange, error) {
 	for {
 		result, err := c.Apply(ctx, ApplyRequest{Manifest: PolicyManifest(req.Policy), Prune: true, DryRun: req.DryRun})
 		err = cmp.Or(err, result.Err())
-		// A policy without a version replaces any other, so it starts over if another change wins the race.
+		// A policy without a version replaces any other policy, so retry if a concurrent change has won the race.
 		refusal, _ := errors.AsType[*Error](err)
 		hasLostRace := refusal != nil && refusal.Condition == ErrConflict.Condition
 		if req.Policy.Version != "" || !hasLostRace {
@@ -85,8 +88,8 @@ type LimitsChange struct {
 	Error   string        `json:"error,omitempty" doc:"Why the number of dropped messages is unknown."`
 }
 
-// OrphanedQueue is a queue whose address a new policy makes a topic. Its consumers are detached, and its backlog stays
-// frozen until the address is a queue again or an operator deletes the queue. An empty queue is removed automatically.
+// OrphanedQueue is a queue whose address becomes a topic under a new policy. The queue's consumers are detached, and its backlog
+// stays frozen until the address is a queue again or an operator deletes the queue. An empty queue is removed automatically.
 type OrphanedQueue struct {
 	Address   string `json:"address" doc:"The queue's address."`
 	Messages  uint64 `json:"messages" doc:"Number of messages in its backlog."`
@@ -141,7 +144,7 @@ type ExplainedField struct {
 	Source string `json:"source" enum:"rule,default,built in,broker rule,dead-letter queue" doc:"Where the value comes from."`
 }
 
-// Usage reports how much of their caps the users' subscriptions take. The user nearest to a cap comes first.
+// Usage reports, for each user, how much of the user's caps the user's subscriptions take. The user nearest to a cap comes first.
 func (c *Client) Usage(ctx context.Context) ([]Usage, error) {
 	return call[[]Usage](ctx, c, http.MethodGet, PathUsage, nil)
 }
@@ -154,7 +157,7 @@ type Usage struct {
 	Caps          Caps   `json:"caps" doc:"What the policy allows the user."`
 }
 
-// Caps bound all subscriptions of a user together.
+// Caps holds the policy's limits on all subscriptions of one user together.
 type Caps struct {
 	MaxSubscriptions int64 `json:"maxSubscriptions,omitempty" doc:"Cap on subscriptions. Absent if unlimited."`
 	MaxBytes         int64 `json:"maxBytes,omitempty" doc:"Cap on maxBytes. Absent if unlimited."`

@@ -9,9 +9,9 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// PolicyDocument is the cluster's policy with its version. Its JSON form has the same keys as a manifest.
+// PolicyDocument is the cluster's policy together with a version. The JSON form has the same keys as a manifest.
 type PolicyDocument struct {
-	// Version identifies the policy in force. In a request it is the version to replace; empty means any.
+	// Version identifies the policy in force. In a request, Version is the version to replace, and "" replaces any version.
 	Version string
 	model.Policy
 }
@@ -37,8 +37,8 @@ func (p PolicyDocument) MarshalJSON() ([]byte, error) {
 	return json.Marshal(out)
 }
 
-// UnmarshalJSON decodes a policy. It rejects unknown fields, because a client that read a policy from a newer node and
-// wrote it back would otherwise erase them.
+// UnmarshalJSON decodes a policy. Unknown fields are an error, because a client that read a policy from a newer node and wrote
+// the policy back would otherwise erase these fields.
 func (p *PolicyDocument) UnmarshalJSON(data []byte) error {
 	var in policyJSON
 	d := json.NewDecoder(bytes.NewReader(data))

@@ -8,31 +8,36 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// The wait before a request of RedeliverAll is repeated doubles between these bounds.
+// The bounds of the exponential backoff between the retries of RedeliverAll.
 const minRedeliverWait, maxRedeliverWait = 5 * time.Millisecond, time.Second
 
-// redeliverRetryTime is how long RedeliverAll waits for a failover.
+// redeliverRetryTime is how long RedeliverAll retries a request during a failover.
 const redeliverRetryTime = time.Minute
 
 // Redelivery is the progress or the result of Client.RedeliverAll.
 type Redelivery struct {
-	DryRun      bool   `json:"dryRun,omitempty"`
-	Through     uint64 `json:"through"`            // the last sequence number that it covers
-	Selected    Amount `json:"selected"`           // the recoverable messages that matched at the start
-	Redelivered uint64 `json:"redelivered"`        // includes those of a concurrent redelivery to the same subscription
-	Remaining   uint64 `json:"remaining"`          // the messages that are left, if it has stopped at a full backlog
+	DryRun   bool   `json:"dryRun,omitempty"`
+	Through  uint64 `json:"through"`  // the last sequence number that the redelivery covers
+	Selected Amount `json:"selected"` // the recoverable messages that matched at the start
+	// Redelivered may include messages of a concurrent redelivery to the same subscription.
+	Redelivered uint64 `json:"redelivered"`
+	Remaining   uint64 `json:"remaining"`          // the messages left over when a full backlog stopped the redelivery
 	Full        string `json:"full,omitempty"`     // as in RedeliverPage
 	TooLarge    uint64 `json:"tooLarge,omitempty"` // as in RedeliverPage
 }
 
-// RedeliverAll counts the recoverable messages that req selects, and redelivers them. It continues after a failover. At a full
-// backlog it returns with Full set; with req.LeaveRoom it waits for a consumer to make room instead.
-// With req.DryRun it changes nothing, and returns the result that it would have now.
+// RedeliverAll counts the recoverable messages that req selects, and redelivers them page by page. During a failover, it retries
+// a request for up to a minute.
 //
-// progress may be nil, and is called after each page. With an error, the result has the progress that is known.
+// When the backlog is full, RedeliverAll returns with Redelivery.Full set and a nil error. With req.LeaveRoom, it waits for a
+// consumer to make room instead, unless the subscription is suspended or Full is [FullOfRuns]. With req.DryRun, it changes
+// nothing, and returns the result that a redelivery would have now.
+//
+// progress is called after each page, and may be nil. After an error, the result holds the progress that is known so far.
 func (c *Client) RedeliverAll(ctx context.Context, req RedeliverRequest, progress func(Redelivery)) (Redelivery, error) {
 	r := redeliverer{client: c, req: req}
-	// Counting first also fixes the selection and reads the running total, before a response that matters can be lost.
+	// Counting first also pins the selection and reads RedeliverPage.Total. The total then shows the progress even if the
+	// response to a later request is lost.
 	count, err := r.count(ctx)
 	done := Redelivery{DryRun: req.DryRun, Through: r.req.Through, Selected: count.Amount}
 	if err != nil || count.Messages == 0 {
@@ -71,7 +76,7 @@ func (c *Client) RedeliverAll(ctx context.Context, req RedeliverRequest, progres
 			done.Remaining = left.Messages
 			return done, err
 		case page.Messages > 0:
-			wait = minRedeliverWait // the consumer is working
+			wait = minRedeliverWait // the consumer is making progress
 		}
 		backOff(ctx, &wait)
 	}
@@ -109,8 +114,8 @@ func (r *redeliverer) count(ctx context.Context) (sum RedeliverPage, err error) 
 	}
 }
 
-// page requests one page, with retries, and makes later pages select the same messages. counted is what the earlier
-// pages of a dry run have found, and nil for a real one.
+// page requests one page, with retries, and updates r.req so that later pages select the same messages. For a dry run, counted is
+// the amount that the earlier pages have found. For a real redelivery, counted is nil.
 func (r *redeliverer) page(ctx context.Context, from uint64, counted *Amount) (RedeliverPage, error) {
 	req := r.req
 	req.From = from
@@ -127,7 +132,7 @@ func (r *redeliverer) page(ctx context.Context, from uint64, counted *Amount) (R
 			r.req.Since, r.req.Until = page.Since, page.Until
 			return page, nil
 		}
-		// A node that has never responded is more likely a wrong URL than a failover.
+		// If the node has never responded, a wrong URL is more likely than a failover.
 		_, responded := errors.AsType[*Error](err)
 		isFailover := errors.Is(err, ErrUnavailable) || (r.connected && !responded)
 		if !isFailover || ctx.Err() != nil || time.Since(start) > redeliverRetryTime {

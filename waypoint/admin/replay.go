@@ -26,8 +26,8 @@ type SeekResult struct {
 	FirstStored *time.Time `json:"firstStored,omitempty" doc:"When that message was stored."`
 }
 
-// Seek moves a subscription or queue to another position, also while consumers are attached. It fails if the position is
-// older than what is retained, or if the new backlog would exceed the subscription's limits.
+// Seek moves a subscription or queue to another position, even while consumers are attached. Seek fails if the position is older
+// than the retained messages, or if the new backlog would exceed the subscription's limits.
 func (c *Client) Seek(ctx context.Context, req SeekRequest) (SeekResult, error) {
 	return call[SeekResult](ctx, c, http.MethodPost, PathSubscription+"/seek", req)
 }
@@ -47,12 +47,12 @@ type Retention struct {
 	Error     string `json:"error,omitempty" doc:"Why these numbers are missing."`
 }
 
-// Retentions lists what each rule with retain-age or retain-bytes retains.
+// Retentions describes the retained messages of each policy rule that sets retain-age or retain-bytes.
 func (c *Client) Retentions(ctx context.Context) ([]Retention, error) {
 	return call[[]Retention](ctx, c, http.MethodGet, PathRetention, nil)
 }
 
-// RetentionChange is a history from which a new policy deletes messages.
+// RetentionChange describes the retained messages of one rule that a new policy deletes.
 type RetentionChange struct {
 	Pattern string   `json:"pattern" doc:"The pattern of the rule that retains them."`
 	Removed bool     `json:"removed,omitempty" doc:"The rule no longer retains any messages."`

@@ -16,8 +16,8 @@ type SearchRequest struct {
 	Limit   uint64 `json:"-" query:"limit" minimum:"1" maximum:"500" doc:"Page size. Default: 50."`
 }
 
-// Search returns a page of the subscriptions and queues that match, in the requested order. The order "risk" starts with
-// the backlogs that are at a limit or will reach one within a day, soonest first, and continues with the fullest.
+// Search returns a page of the subscriptions and queues that match req, in the requested order. The order "risk" starts with the
+// backlogs that are at a limit or will reach a limit within a day, soonest first. The other backlogs follow, fullest first.
 func (c *Client) Search(ctx context.Context, req SearchRequest) (SearchResult, error) {
 	return call[SearchResult](ctx, c, http.MethodGet, PathSearch, req)
 }
@@ -51,9 +51,10 @@ type SubscriptionSummary struct {
 	Dropped            uint64  `json:"dropped" doc:"Messages ever dropped."`
 	Consumers          uint64  `json:"consumers" doc:"Number of attached consumers."`
 	Blocked            string  `json:"blocked,omitempty" doc:"The name of its most important blocked reason."`
-	AllBlocked         string  `json:"-"` // the names of all its blocked reasons, for the node's search; not sent to clients
-	Unmatched          uint64  `json:"unmatched,omitempty" doc:"With the reason no-messages-yet, how many messages the selector recently rejected."`
-	Error              string  `json:"error,omitempty" doc:"Why the shard's statistics are missing. The numbers are then zero."`
+	// AllBlocked holds the names of all blocked reasons. The node searches this field, and does not send it to clients.
+	AllBlocked string `json:"-"`
+	Unmatched  uint64 `json:"unmatched,omitempty" doc:"With the reason no-messages-yet, how many messages the selector recently rejected."`
+	Error      string `json:"error,omitempty" doc:"Why the shard's statistics are missing. The numbers are then zero."`
 }
 
 // Summary returns the main values of s.

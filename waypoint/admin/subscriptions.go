@@ -21,7 +21,8 @@ type SubscriptionRef struct {
 	ID    uint64 `json:"-" query:"id" minimum:"1" doc:"Needed only if one user has several subscriptions with this name, deleted or not."`
 }
 
-// Subscription is the state of a durable subscription or a queue. Enqueued = Acknowledged + Dropped + Superseded + Messages.
+// Subscription is the state of a durable subscription or a queue. The counters satisfy Enqueued = Acknowledged + Dropped +
+// Superseded + Messages.
 type Subscription struct {
 	ID         uint64       `json:"id" doc:"Unique in the cluster."`
 	Name       string       `json:"name" doc:"Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue."`
@@ -88,7 +89,7 @@ type Subscription struct {
 	Error string `json:"error,omitempty" doc:"Why the shard's statistics are missing. The counters are then zero."`
 }
 
-// Source returns Address for display. It differs for a bound queue whose last binding has been removed.
+// Source returns Address for display, or "(no bindings)" for a bound queue whose last binding has been removed.
 func (s *Subscription) Source() string {
 	if model.IsUnbound(s.Address) {
 		return "(no bindings)"
@@ -96,7 +97,8 @@ func (s *Subscription) Source() string {
 	return s.Address
 }
 
-// Used returns the largest fraction of max-messages, max-bytes or max-age that the backlog has reached.
+// Used returns the largest fraction of max-messages, max-bytes, max-age or DiskLimit that the backlog has reached. A result of 1
+// means that the backlog is at a limit.
 func (s *Subscription) Used() (share float64) {
 	consider := func(used, bound uint64) {
 		if bound > 0 {
@@ -123,7 +125,7 @@ type OverflowState struct {
 	Dropped uint64    `json:"dropped" doc:"Messages dropped since then."`
 }
 
-// Forecast gives the recent rates of a backlog, and the limit that the backlog will reach first if they continue.
+// Forecast gives the recent rates of a backlog, and the limit that the backlog will reach first if these rates continue.
 type Forecast struct {
 	Window      string `json:"window" doc:"The measured period: a minute, or less after a leader change."`
 	In          Rate   `json:"in" doc:"Rate of publishing."`
@@ -145,8 +147,9 @@ type LimitDrops struct {
 	Since    *time.Time `json:"since,omitempty" doc:"Time of the first drop."`
 }
 
-// PartitionLoss counts the messages that were published at nodes which were partitioned when the subscription was
-// created. They were never stored, so they count neither as enqueued nor as dropped.
+// PartitionLoss counts the messages that a subscription may have missed, because they were published at nodes that were
+// partitioned when the subscription was created. These messages were never stored, so they count neither as enqueued nor as
+// dropped.
 type PartitionLoss struct {
 	AtMost       uint64 `json:"atMost" doc:"Upper bound on the missed messages, from the nodes that have reported."`
 	Unreported   uint64 `json:"unreported" doc:"The part of atMost not yet reported to the subscriber."`
@@ -159,11 +162,12 @@ type ListSubscriptionsRequest struct {
 	After   uint64 `json:"-" query:"after" doc:"List only those with a higher ID."`
 }
 
-// OwnerPageSize is the most subscriptions in one response to a user without the role monitor.
+// OwnerPageSize is the maximum number of subscriptions in one response to a user without the role monitor. [Client.Subscriptions]
+// fetches all pages.
 const OwnerPageSize = 500
 
-// Subscriptions lists all durable subscriptions and queues. A user without the role monitor gets its own subscriptions,
-// and the queues that it may receive from.
+// Subscriptions lists all durable subscriptions and queues. For a user without the role monitor, the list has only the user's own
+// subscriptions, and the queues that the user may receive from.
 func (c *Client) Subscriptions(ctx context.Context, req ListSubscriptionsRequest) ([]Subscription, error) {
 	all := []Subscription{}
 	for {
@@ -184,7 +188,7 @@ func (c *Client) Subscription(ctx context.Context, ref SubscriptionRef) (Subscri
 	return call[Subscription](ctx, c, http.MethodGet, PathSubscription, ref)
 }
 
-// BacklogHistory returns the size of a backlog during the last hour.
+// BacklogHistory returns samples of a backlog's size during the last hour.
 func (c *Client) BacklogHistory(ctx context.Context, ref SubscriptionRef) ([]BacklogSample, error) {
 	return call[[]BacklogSample](ctx, c, http.MethodGet, PathSubscription+"/history", ref)
 }
@@ -212,18 +216,19 @@ type CreateQueueRequest struct {
 	Limits  model.Limits `json:"limits,omitzero" doc:"Limits that override the policy's defaults."`
 }
 
-// CreateQueue creates a queue. It returns an existing one unchanged, or fails with ErrConflict if a given limit differs.
+// CreateQueue creates a queue. If the queue already exists, CreateQueue returns the queue unchanged, or fails with [ErrConflict]
+// if a limit in req differs from the queue's limit.
 func (c *Client) CreateQueue(ctx context.Context, req CreateQueueRequest) (Subscription, error) {
 	return call[Subscription](ctx, c, http.MethodPost, PathQueues, req)
 }
 
-// SubscriptionPreview is the effect that creating a subscription would have on others.
+// SubscriptionPreview is the effect that creating a subscription would have on other backlogs.
 type SubscriptionPreview struct {
 	BrokerRules []BrokerRuleChange `json:"brokerRules" doc:"The rules that fill its address, and could then make a backlog drop messages."`
 }
 
-// PreviewSubscription reports the effect of CreateSubscription on others, and changes nothing. The creation may still
-// fail.
+// PreviewSubscription reports the effect that [Client.CreateSubscription] would have on other backlogs, and changes nothing. A
+// successful preview does not guarantee that the creation will succeed.
 func (c *Client) PreviewSubscription(ctx context.Context, req CreateSubscriptionRequest) (SubscriptionPreview, error) {
 	return call[SubscriptionPreview](ctx, c, http.MethodPost, PathSubscriptions, struct {
 		CreateSubscriptionRequest
@@ -231,8 +236,9 @@ func (c *Client) PreviewSubscription(ctx context.Context, req CreateSubscription
 	}{req, true})
 }
 
-// CreateSubscription creates a durable subscription. When it returns, every later publish is stored for the
-// subscription. It is idempotent: it returns an existing subscription with the same name, address and selector.
+// CreateSubscription creates a durable subscription. Every matching message that is published after the call returns is stored
+// for the subscription. The call is idempotent: if a subscription with the same name, address and selector exists, that
+// subscription is returned.
 func (c *Client) CreateSubscription(ctx context.Context, req CreateSubscriptionRequest) (Subscription, error) {
 	return call[Subscription](ctx, c, http.MethodPost, PathSubscriptions, req)
 }
@@ -244,7 +250,8 @@ type SetLimitsRequest struct {
 	Reset  bool         `json:"reset,omitempty" doc:"First clear all limits that an operator set earlier."`
 }
 
-// SetLimits changes a subscription's limits, overriding those that its subscriber requests. They take effect at once.
+// SetLimits changes a subscription's limits. The new limits take effect at once, and override the limits that the subscriber
+// requests. Lowering a limit can drop messages; see [Client.PreviewLimits].
 func (c *Client) SetLimits(ctx context.Context, req SetLimitsRequest) (Subscription, error) {
 	return call[Subscription](ctx, c, http.MethodPatch, PathSubscription, req)
 }
@@ -266,7 +273,7 @@ type LimitsPreview struct {
 	Drops   map[string]Amount `json:"drops" doc:"Messages that would be dropped at once, by cause."`
 }
 
-// Amount is a part of a backlog.
+// Amount is a number of messages and their total size in bytes.
 type Amount struct {
 	Messages uint64 `json:"messages" doc:"Number of messages."`
 	Bytes    uint64 `json:"bytes" doc:"Their size."`
@@ -279,8 +286,9 @@ type DeleteSubscriptionRequest struct {
 	DryRun bool `json:"-" query:"dry-run" doc:"Delete nothing. The response has restorableUntil if an undelete would be possible."`
 }
 
-// DeleteSubscription deletes a subscription and returns its last state. Unless req.Now is set, Undelete can restore it
-// until RestorableUntil. A queue cannot be restored, so deleting one that has a backlog requires req.Now.
+// DeleteSubscription deletes a subscription, and returns the subscription's last state. Unless req.Now is set, [Client.Undelete]
+// can restore the subscription until Subscription.RestorableUntil. A queue cannot be restored, so deleting a queue that has a
+// backlog requires req.Now.
 func (c *Client) DeleteSubscription(ctx context.Context, req DeleteSubscriptionRequest) (Subscription, error) {
 	return call[Subscription](ctx, c, http.MethodDelete, PathSubscription, req)
 }
@@ -291,25 +299,26 @@ type UndeleteRequest struct {
 	As string `json:"as,omitempty" doc:"A new name, in case the old name is now in use."`
 }
 
-// Undelete restores a deleted subscription with its backlog. If several had the name, it restores the latest.
+// Undelete restores a deleted subscription with its backlog. If several deleted subscriptions have the name, Undelete restores
+// the latest.
 func (c *Client) Undelete(ctx context.Context, req UndeleteRequest) (Subscription, error) {
 	return call[Subscription](ctx, c, http.MethodPost, PathSubscription+"/undelete", req)
 }
 
-// PauseRequest is the request of Client.Pause. Set at most one of Until and For; with neither, the pause lasts until
-// Resume.
+// PauseRequest is the request of Client.Pause. Set at most one of Until and For. With neither, the pause lasts until
+// Client.Resume is called.
 type PauseRequest struct {
 	SubscriptionRef
 	Until *time.Time `json:"until,omitempty" doc:"End of the pause."`
 	For   string     `json:"for,omitempty" doc:"Duration of the pause, such as 30m."`
 }
 
-// Pause stops deliveries from a subscription. Its subscriber stays attached, and its backlog keeps growing.
+// Pause stops deliveries from a subscription. The subscriber stays attached, and the backlog keeps growing.
 func (c *Client) Pause(ctx context.Context, req PauseRequest) (Subscription, error) {
 	return call[Subscription](ctx, c, http.MethodPost, PathSubscription+"/pause", req)
 }
 
-// Resume ends a pause. It also makes a subscription that a limit has suspended store new messages again.
+// Resume ends a pause. If a limit has suspended the subscription, Resume also makes the subscription store new messages again.
 func (c *Client) Resume(ctx context.Context, ref SubscriptionRef) (Subscription, error) {
 	return call[Subscription](ctx, c, http.MethodPost, PathSubscription+"/resume", ref)
 }
@@ -327,10 +336,10 @@ type Diagnosis struct {
 	Client  *ClientInfo     `json:"client,omitempty" doc:"The attached subscriber."`
 }
 
-// ReasonRefused is the BlockedReason of a Diagnosis that reports refused publishes. Other messages may still flow.
+// ReasonRefused is the BlockedReason.Reason with which a Diagnosis reports refused publishes. Other messages may still flow.
 const ReasonRefused = "refused"
 
-// BlockedReason is one reason why no messages flow to a subscriber, or says that its backlog is at a limit.
+// BlockedReason is one reason why no messages flow to a subscriber, or a notice that the backlog is at a limit.
 type BlockedReason struct {
 	Reason string     `json:"reason" doc:"A name such as paused or consumer-busy. The why operation lists them all."`
 	Text   string     `json:"text" doc:"The reason in words."`
@@ -342,7 +351,7 @@ type BlockedReason struct {
 	Command   string `json:"command,omitempty" doc:"A suggested command to run."`
 }
 
-// String returns the reason in words, with the command for its remedy.
+// String returns the reason in words, followed by the suggested command, if any.
 func (r BlockedReason) String() string {
 	if r.Command == "" {
 		return r.Text

@@ -7,18 +7,18 @@
 //	for each group from 0 (meta) to the number of shards: a group record, and one or more chunk records
 //	trailer record
 //
-// A record is kind u8 | length u32 | body | CRC-32C of those three. The bodies are:
+// A record is kind u8 | length u32 | body | CRC-32C of the first three fields. The bodies are:
 //
 //	header   Header, as JSON
 //	group    group u32 | storage.Header of the group's export
 //	chunk    a chunk of that export, as a Zstandard frame
 //	trailer  SHA-256 of all bytes before the record
-//	abort    the reason why the writer stopped; it can replace any record
+//	abort    the reason why the writer stopped; an abort record can replace any record
 //
-// A shard export has the same format. It holds only the groups of one stopped member, which Header.Export lists.
+// A shard export has the same format, but holds only the groups of one stopped member, which Header.Export lists.
 //
-// The CRC locates damage, and stops the reader before it acts on a damaged header. The SHA-256 binds the records together.
-// Neither is keyed, so they do not detect deliberate changes.
+// The CRC locates damage, and stops the reader from acting on a damaged header. The SHA-256 detects records that are missing,
+// reordered or from another backup. Neither checksum is keyed, so neither detects deliberate changes.
 package backup
 
 import (
@@ -39,9 +39,9 @@ const (
 	Version = 1
 
 	recordHeadLen = 1 + 4
-	maxSmallBody  = 64 << 10 // of any record but the header and a chunk
-	maxHeader     = 1 << 20  // that of a shard export describes each group
-	maxChunk      = 64 << 20 // compressed or not; a chunk has about 1 MiB, or one value
+	maxSmallBody  = 64 << 10 // for all records except the header and chunks
+	maxHeader     = 1 << 20  // large, because a shard export's header describes each group
+	maxChunk      = 64 << 20 // maxChunk applies before and after compression. A chunk has about 1 MiB, or holds one larger value.
 )
 
 type recordKind byte
@@ -56,7 +56,7 @@ const (
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// Errors of a Reader; match them with errors.Is.
+// Errors that a Reader returns. Match them with errors.Is.
 var (
 	ErrNotBackup   = errors.New("not a Posthouse backup")
 	ErrTruncated   = errors.New("the backup is truncated")
@@ -66,22 +66,23 @@ var (
 	ErrAborted     = errors.New("the node aborted the backup")
 )
 
-// Header describes a backup. The counts are for people. They are taken just after Created, so under load they differ
+// Header describes a backup. The counts are only informational. They are taken just after Created, so under load they differ
 // slightly from the contents.
 type Header struct {
 	Cluster      string    `json:"cluster"`
 	Node         string    `json:"node"`    // the member that wrote the backup
 	Created      time.Time `json:"created"` // everything that was accepted before this time is included
-	Version      string    `json:"version"` // of Posthouse
+	Version      string    `json:"version"` // the version of Posthouse that wrote the backup
 	FeatureLevel uint32    `json:"featureLevel"`
 	Shards       uint32    `json:"shards"`
-	// Formation lets a restored cluster recognize the members of this one, and shut them out.
+	// Formation lets a restored cluster recognize and fence the members of the cluster that was backed up.
 	Formation raft.Formation `json:"formation"`
 
-	Users         int    `json:"users"`
-	Subscriptions int    `json:"subscriptions"` // including queues and histories
-	Messages      uint64 `json:"messages"`      // a message counts once for each address or pattern and selector that stores it
-	MessageBytes  uint64 `json:"messageBytes"`
+	Users         int `json:"users"`
+	Subscriptions int `json:"subscriptions"` // including queues and histories
+	// A message counts once for each combination of address (or pattern) and selector that stores the message.
+	Messages     uint64 `json:"messages"`
+	MessageBytes uint64 `json:"messageBytes"`
 
 	// Export is nil for a backup. A shard export has no counts, and cannot be restored.
 	Export *ShardExport `json:"shardExport,omitempty"`

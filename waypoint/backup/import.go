@@ -9,9 +9,9 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Import reads the rest of the backup into the states of an empty store, and calls progress with the size of each chunk.
-// The states have no Raft configuration, so the caller must recover the store afterwards. After an error the store holds
-// a part of the backup.
+// Import reads the rest of the backup into the states of an empty store, and calls progress with the size of each chunk. The
+// imported states have no Raft configuration, so the caller must then recover the store with waypoint.Recover. Import fails with
+// ErrShardExport if the stream is a shard export. After any other error, the store may hold a part of the backup.
 func (r *Reader) Import(ctx context.Context, store *storage.Store, progress func(bytes int)) error {
 	if r.Header.Export != nil {
 		return ErrShardExport
@@ -19,7 +19,7 @@ func (r *Reader) Import(ctx context.Context, store *storage.Store, progress func
 	return r.importIf(ctx, store, func(uint32) bool { return true }, progress)
 }
 
-// ImportGroups is Import for some groups of a shard export. It replaces their states, each atomically.
+// ImportGroups is like Import, but imports the given groups of a shard export. Each group's state is replaced atomically.
 func (r *Reader) ImportGroups(ctx context.Context, store *storage.Store, groups []uint32, progress func(bytes int)) error {
 	for _, id := range groups {
 		if r.Header.Export == nil || !slices.Contains(r.Header.Export.Groups, id) {

@@ -17,8 +17,8 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Reader reads and verifies a backup. Whatever the input, it holds at most one chunk, compressed and not. It is not safe
-// for concurrent use.
+// Reader reads and verifies a backup. For any input, a Reader holds at most one chunk in memory, in compressed and uncompressed
+// form. A Reader is not safe for concurrent use.
 type Reader struct {
 	Header Header
 
@@ -57,8 +57,8 @@ type Chunk struct {
 	Data   []byte // valid until the callback returns
 }
 
-// ReadAll reads the rest of the backup, and passes each chunk to fn. The backup is intact only if the error is nil. An
-// error of fn or of the underlying reader is returned as it is.
+// ReadAll reads the rest of the backup, and passes each chunk to fn. The backup is intact only if ReadAll returns a nil error. An
+// error from fn or from the underlying reader is returned unchanged.
 func (r *Reader) ReadAll(fn func(Chunk) error) (Summary, error) {
 	decompressor, err := zstd.NewReader(nil, zstd.WithDecoderConcurrency(1), zstd.WithDecoderMaxMemory(maxChunk))
 	if err != nil {
@@ -130,7 +130,7 @@ func (r *Reader) trailer() error {
 	return nil
 }
 
-// record returns the body of the next record, which is valid until the next read.
+// record returns the body of the next record. The body is valid until the next read.
 func (r *Reader) record(want recordKind, limit uint32) ([]byte, error) {
 	r.start = r.offset
 	head, err := r.read(recordHeadLen)

@@ -15,8 +15,8 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Writer writes a backup. The caller calls Group and then Chunk for each group in order, and ends with Finish or Abort.
-// It does not buffer, and is not safe for concurrent use.
+// Writer writes a backup. For each group in order, call Group and then Chunk for each chunk. End with Finish or Abort. A Writer
+// does not buffer, and is not safe for concurrent use.
 type Writer struct {
 	w          io.Writer
 	sum        hash.Hash
@@ -56,7 +56,7 @@ func (w *Writer) Chunk(chunk []byte) error {
 	return w.record(kindChunk, b)
 }
 
-// State writes a group with all chunks of its current state, and calls progress with the size of each.
+// State writes a group record and all chunks of the group's current state, and calls progress with the size of each chunk.
 func (w *Writer) State(ctx context.Context, store *storage.Store, id uint32, progress func(bytes int)) error {
 	state, err := store.State(id)
 	if err != nil {
@@ -86,7 +86,7 @@ func (w *Writer) State(ctx context.Context, store *storage.Store, id uint32, pro
 // Finish writes the trailer, which makes the backup valid.
 func (w *Writer) Finish() error { return w.record(kindTrailer, w.sum.Sum(w.begin())) }
 
-// Abort ends the backup with the reason why it is incomplete. A Reader returns the reason with ErrAborted.
+// Abort ends an incomplete backup, and records the reason. A Reader returns the reason in an error that wraps ErrAborted.
 func (w *Writer) Abort(reason error) error {
 	return w.record(kindAbort, fmt.Appendf(w.begin(), "%.1000s", reason.Error()))
 }

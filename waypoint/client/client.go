@@ -12,41 +12,46 @@ import (
 	"time"
 )
 
-// Client is a connection to a cluster, through one node at a time. It is safe for concurrent use.
+// Client is a connection to a cluster. It uses one node at a time, and fails over to another node when necessary. A Client is
+// safe for concurrent use.
 type Client struct {
 	options Options
 	files   credentialFiles
 	nodes   []*node
 
-	// ctx ends when the client is closed, or when the nodes refuse its login. Its cause is the error of later operations.
+	// ctx ends when the client is closed, or when the nodes refuse the login. Later operations fail with the cause of ctx.
 	ctx        context.Context
 	cancel     context.CancelCauseFunc
 	supervised chan struct{} // closed when supervise has returned
 	close      func() error
 
 	ids messageIDs
-	// messagePublisher sends the messages of Publish, calls those of Request, and answers those of Reply. They are separate so that stored
-	// messages that wait for a quorum cannot hold up calls, which need none, and requests cannot hold up the replies they wait for.
+	// These publishers send the messages of Publish, Request and Delivery.Reply. They are separate to avoid head-of-line
+	// blocking: a stored message that waits for a quorum must not delay requests, which need no quorum, and a request must not
+	// delay the reply that it is waiting for.
 	messagePublisher *Publisher
 	requestPublisher *Publisher
 	replyPublisher   *Publisher
 	replies          replyRouter
 
 	mu        sync.Mutex
-	conn      *connection   // the latest; it may have ended
-	dialErr   error         // of the latest attempt to replace conn, or nil
-	connected chan struct{} // closed and replaced when conn is
+	conn      *connection   // the latest connection, which may have ended
+	dialErr   error         // the error of the latest attempt to replace conn, or nil
+	connected chan struct{} // closed and replaced whenever conn is replaced
 	closers   map[io.Closer]struct{}
 	closing   bool
 }
 
-// Connect connects to one of the nodes in urls, a comma-separated list such as "amqps://a:5671,amqps://b:5671". The
-// default ports are 5672 for amqp:// and 5671 for amqps://. options can be nil.
+// Connect connects to one of the nodes in urls, a comma-separated list such as "amqps://a:5671,amqps://b:5671". The default ports
+// are 5672 for amqp:// and 5671 for amqps://. options can be nil.
 //
-// Connect tries each node once, in random order, and prefers one that has a quorum. If none takes the connection, the
-// error has a line for each. Once connected, the client reconnects for as long as it takes, and stops only if its login
-// is refused. A login from files is first retried for [Options.Timeout], and one with [Options.Token] without end.
-// ctx applies to the first connection only. Within it and Options.Timeout, Connect waits for the nodes to learn a token's key.
+// Connect tries each node once, in random order unless [Options.KeepURLOrder] is set, and prefers a node that has a quorum. If no
+// node accepts the connection, the error has a line for each node. If the nodes do not know a token's signing key yet, Connect
+// retries until ctx ends or, if ctx has no deadline, for [Options.Timeout].
+//
+// ctx applies to the first connection only. Afterwards the client reconnects indefinitely, and stops only if its login is
+// refused. Because credentials can be rotated, a refused login is first retried for Options.Timeout if the password or
+// certificate comes from a file, and is retried forever with [Options.Token].
 func Connect(ctx context.Context, urls string, options *Options) (*Client, error) {
 	if err := checkContext(ctx); err != nil {
 		return nil, err
@@ -68,7 +73,7 @@ func Connect(ctx context.Context, urls string, options *Options) (*Client, error
 		return nil, err
 	}
 	if !c.options.KeepURLOrder {
-		// Unlike a random first node, this also spreads the clients of a node that fails.
+		// Shuffle the whole list, not only the first node, so that the clients of a failed node also spread over the others.
 		rand.Shuffle(len(c.nodes), func(i, j int) { c.nodes[i], c.nodes[j] = c.nodes[j], c.nodes[i] })
 	}
 	ctx, cancel := c.withTimeout(ctx)
@@ -93,7 +98,7 @@ func Connect(ctx context.Context, urls string, options *Options) (*Client, error
 	return c, nil
 }
 
-// URL returns the URL of the node that the client is connected to, without a login, or "" while it reconnects.
+// URL returns the URL of the current node, without the user and password. It returns "" while the client is reconnecting.
 func (c *Client) URL() string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -103,8 +108,8 @@ func (c *Client) URL() string {
 	return c.conn.node.url
 }
 
-// Close closes the client's publishers and consumers, and then the connection. So it waits for the outcomes of published
-// messages, and until acknowledgements are stored. It returns the errors of those steps. Durable subscriptions stay.
+// Close closes the client's publishers and consumers, and then the connection. It waits until published messages have their
+// outcomes and acknowledgements are stored, and returns the errors of those steps. Durable subscriptions are not deleted.
 func (c *Client) Close() error {
 	return c.close()
 }
@@ -127,7 +132,7 @@ func (c *Client) closeAll() error {
 
 var errClientClosed = fmt.Errorf("the client is %w", ErrClosed)
 
-// registerCloser makes Close close a publisher or a consumer. It fails if Close has begun.
+// registerCloser adds a publisher or a consumer to the set that Close closes. It fails if Close has begun.
 func (c *Client) registerCloser(closer io.Closer) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -138,14 +143,14 @@ func (c *Client) registerCloser(closer io.Closer) error {
 	return nil
 }
 
-// unregisterCloser undoes adopt.
+// unregisterCloser undoes registerCloser.
 func (c *Client) unregisterCloser(closer io.Closer) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	delete(c.closers, closer)
 }
 
-// withTimeout bounds ctx by Options.Timeout, unless it has a deadline.
+// withTimeout applies Options.Timeout to ctx, unless ctx already has a deadline.
 func (c *Client) withTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
 	if _, ok := ctx.Deadline(); ok {
 		return ctx, func() {}
@@ -153,7 +158,7 @@ func (c *Client) withTimeout(ctx context.Context) (context.Context, context.Canc
 	return context.WithTimeoutCause(ctx, c.options.Timeout, timeoutError(c.options.Timeout))
 }
 
-// connection returns the current connection, and waits for one if there is none.
+// connection returns the current connection. During an outage, it waits until the client has reconnected.
 func (c *Client) connection(ctx context.Context) (*connection, error) {
 	for {
 		c.mu.Lock()
@@ -175,7 +180,7 @@ func (c *Client) connection(ctx context.Context) (*connection, error) {
 	}
 }
 
-// outage returns the reason for which the client has no connection, or nil if it has one.
+// outage returns the reason why the client is disconnected, or nil if the client is connected.
 func (c *Client) outage() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -185,8 +190,8 @@ func (c *Client) outage() error {
 	return context.Cause(c.conn.ctx)
 }
 
-// attach attaches a link, on whichever connection is current. It tries again after each error for which retry returns true,
-// until ctx ends.
+// attach attaches a link on the current connection. It retries with backoff after each error for which retry returns true, until
+// ctx ends.
 func (c *Client) attach(ctx context.Context, retry func(error) bool, open func(*link) error) (*link, error) {
 	var pause backoff
 	for {
@@ -198,23 +203,24 @@ func (c *Client) attach(ctx context.Context, retry func(error) bool, open func(*
 		if err == nil || ctx.Err() != nil || !retry(err) {
 			return l, err
 		}
-		// There is no point in waiting for a node that the client has left.
+		// Cut the backoff short if the connection ends, because the next attempt uses a new connection.
 		if !pause.sleep(ctx, conn.ctx.Done()) {
 			return nil, waitError(ctx, err)
 		}
 	}
 }
 
-// The pauses between attempts. The longest one bounds how late a client notices the end of an outage.
+// The range of the backoff between attempts. maxPause bounds how late a client notices the end of an outage.
 const (
 	minPause = 100 * time.Millisecond
 	maxPause = 2 * time.Second
 )
 
-// backoff is a pause that doubles each time. It is partly random, so that the clients of a failed node do not act in step.
+// backoff is an exponential backoff with jitter, so that the clients of a failed node do not all retry at once. The first pause
+// is 50 to 100 ms, the second 100 to 200 ms, and so on up to 1 to 2 s.
 type backoff struct{ last time.Duration }
 
-// sleep pauses, or returns early when interrupt is closed. It returns false if ctx has ended.
+// sleep waits for the next pause to pass, or for interrupt to be closed. It returns false if ctx has ended.
 func (b *backoff) sleep(ctx context.Context, interrupt <-chan struct{}) bool {
 	b.last = min(max(2*b.last, minPause), maxPause)
 	select {

@@ -15,19 +15,19 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// connection is one AMQP connection to one node. It never reconnects; the Client replaces it.
+// connection is one AMQP connection to one node. It never reconnects; the Client creates a new connection instead.
 type connection struct {
 	node   *node
 	tcp    net.Conn
 	socket *socket
 	amqp   *goamqp.Conn
 
-	// ctx ends when the connection does. Its cause is a *connectionLostError.
+	// ctx ends when the connection ends. The cause is a *connectionLostError.
 	ctx    context.Context
 	cancel context.CancelCauseFunc
 
-	// quorumLink is attached while the node has a quorum and is not draining. Only one goroutine uses it at a time: the
-	// dialer's, and then the Client's.
+	// quorumLink is attached while the node has a quorum and is not draining. The field needs no lock: the goroutine that dials
+	// uses it first, and Client.supervise afterwards.
 	quorumLink *link
 	draining   atomic.Bool
 
@@ -41,13 +41,13 @@ func newConnection(n *node, tcp net.Conn) *connection {
 	return c
 }
 
-// abort closes the connection without a word to the node. The first cause counts.
+// abort closes the TCP connection without sending a close frame. Only the first cause is recorded.
 func (c *connection) abort(cause error) {
 	c.cancel(&connectionLostError{node: c.node.url, cause: cause})
 	c.tcp.Close()
 }
 
-// close closes the connection in order, or aborts it if the node does not read.
+// close closes the connection gracefully, or aborts it if that takes longer than flushTimeout.
 func (c *connection) close(cause error) {
 	c.cancel(&connectionLostError{node: c.node.url, cause: cause})
 	timer := time.AfterFunc(flushTimeout, func() { c.abort(cause) })
@@ -64,7 +64,7 @@ func (c *connection) nodeClosed(err *amqp.Error) {
 		cause = frameError(err)
 	}
 	c.cancel(&connectionLostError{node: c.node.url, cause: cause})
-	// go-amqp answers the close. It reads no more, so it would not notice if the node never read the answer.
+	// go-amqp answers the close frame and stops reading, so it would not notice if the node never read the answer.
 	time.AfterFunc(flushTimeout, func() { c.abort(cause) })
 }
 
@@ -88,7 +88,8 @@ var errDetached = temporary(errors.New("the link was detached"))
 // quorumAddress is the source of a link that stays attached only while the node has a quorum and is not draining.
 const quorumAddress = "$quorum"
 
-// checkHealth attaches c.quorumLink. It returns nil if the node has a quorum and is not draining, and otherwise the reason.
+// checkHealth attaches c.quorumLink. It returns nil if the node is healthy, which means that the node has a quorum and is not
+// draining. Otherwise it returns the reason.
 func (c *connection) checkHealth(ctx context.Context) error {
 	l, err := c.attach(ctx, func(l *link) error { return l.openReceiver(quorumAddress, goamqp.ReceiverOptions{Credit: -1}) })
 	c.quorumLink = l
@@ -98,7 +99,7 @@ func (c *connection) checkHealth(ctx context.Context) error {
 	refusal, isRefusal := errors.AsType[*Error](err)
 	c.draining.Store(isRefusal && refusal.Reason == "draining")
 	if isRefusal && !refusal.lacksQuorum() && !c.draining.Load() {
-		return nil // for example, the user has reached its limit of links
+		return nil // The refusal is unrelated to health. For example, the user has reached its limit of links.
 	}
 	return err
 }
@@ -106,7 +107,7 @@ func (c *connection) checkHealth(ctx context.Context) error {
 // recheckInterval is the time between health checks at a node that does not allow the link to quorumAddress.
 const recheckInterval = 5 * time.Second
 
-// awaitHealthChange returns when the node may no longer be healthy, after checkHealth has found that it is.
+// awaitHealthChange blocks until the node may no longer be healthy. Call it after checkHealth has succeeded.
 func (c *connection) awaitHealthChange() {
 	if l := c.quorumLink; l != nil {
 		<-l.ctx.Done()
@@ -119,8 +120,8 @@ func (c *connection) awaitHealthChange() {
 	}
 }
 
-// link is a sender or a receiver. It has a session of its own, because go-amqp can leave a session unusable when one of its
-// links fails or an attach is interrupted.
+// link is a sender or a receiver. Each link has its own session, because go-amqp can leave a session unusable when a link of the
+// session fails or an attach is interrupted.
 type link struct {
 	conn     *connection
 	name     string
@@ -129,13 +130,13 @@ type link struct {
 	receiver *goamqp.Receiver
 	attached time.Time
 
-	// ctx ends when the node ends the link, the connection ends, or end is called. The first cause counts.
+	// ctx ends when the node ends the link, the connection ends, or end is called. Only the first cause is recorded.
 	ctx context.Context
 	end context.CancelCauseFunc
 }
 
-// attach begins a session and calls open, which attaches a sender or a receiver to it. The caller must close or discard the
-// link.
+// attach begins a session and calls open, which attaches a sender or a receiver to the session. The caller must close or discard
+// the link.
 func (c *connection) attach(ctx context.Context, open func(*link) error) (*link, error) {
 	l := &link{conn: c, name: rand.Text()}
 	l.ctx, l.end = context.WithCancelCause(c.ctx)
@@ -143,8 +144,8 @@ func (c *connection) attach(ctx context.Context, open func(*link) error) (*link,
 	c.links[l.name] = l
 	c.mu.Unlock()
 
-	// The exchange always runs to its end, even if the caller leaves. Interrupted, go-amqp can end a session that it
-	// never began, which is a protocol error that closes the connection.
+	// Complete the exchange of frames even if ctx ends. If go-amqp is interrupted, it can end a session that it never began,
+	// which is a protocol error that closes the connection.
 	result := make(chan error, 1)
 	go func() {
 		var err error
@@ -173,14 +174,14 @@ func (c *connection) attach(ctx context.Context, open func(*link) error) (*link,
 	}
 }
 
-// These keep an attach within a frame. No node accepts longer addresses, names or selectors.
+// These limits ensure that an attach fits into one frame. No node accepts longer addresses, names or selectors.
 const (
 	maxTextBytes     = 8 << 10
 	maxSelectorBytes = 32 << 10
 )
 
-// checkText refuses a text that cannot be sent in an attach. go-amqp would close the connection for it, with all other links.
-// That would look like an outage, so the client would try again and again.
+// checkText returns an error if text cannot be sent in an attach frame. Given such a text, go-amqp would close the connection
+// with all other links. The failure would look like an outage, so the client would retry forever.
 func checkText(field, text string) error {
 	if len(text) > maxTextBytes {
 		return fmt.Errorf("%s has %d bytes, which no node accepts; shorten it", field, len(text))
@@ -202,7 +203,7 @@ func (l *link) openSender(address string, o goamqp.SenderOptions) (err error) {
 
 func (l *link) isOpen() bool { return l.ctx.Err() == nil }
 
-// discard ends the link's session in the background. That detaches the link without closing it.
+// discard ends the link's session in the background, which detaches the link without closing it.
 func (l *link) discard() {
 	l.end(errDetached)
 	l.conn.mu.Lock()
@@ -213,11 +214,11 @@ func (l *link) discard() {
 	}
 }
 
-// closeReceiver closes a receiving link and discards it. The node answers when it has stored the link's outcomes. The
-// error is nil only if it has answered, without an error.
+// closeReceiver closes and discards a receiving link. The node answers the close after storing the link's outcomes. closeReceiver
+// returns nil only if the node has answered without an error.
 func (l *link) closeReceiver(ctx context.Context) error {
 	defer l.discard()
-	// The answer ends l.ctx, and its error is the cause. go-amqp's result adds nothing to that.
+	// The node's answer ends l.ctx, with the answer's error as the cause, so go-amqp's result is not needed.
 	go l.receiver.Close(context.Background())
 	select {
 	case <-ctx.Done():

@@ -1,8 +1,11 @@
 package client
 
-// A Consumer has two sides. One goroutine, keepAttached, replaces the link whenever it ends. The caller of Receive reads one
-// link to its end, and then takes the newest. Only Receive grants credit, so a consumer that is not being read fetches no
-// more than its prefetch.
+// A Consumer hides failovers from the application by replacing its link. Two goroutines share the work:
+//
+//   - keepAttached attaches a new link whenever the old link ends, and stores the new link in Consumer.newest.
+//   - The caller of Receive reads Consumer.reading until that link is exhausted, and then switches to Consumer.newest.
+//
+// Only Receive grants credit, so a consumer that the application does not read fetches no more than its prefetch.
 
 import (
 	"cmp"
@@ -25,32 +28,33 @@ type Consumer struct {
 	created      time.Time
 	startNotice  string
 
-	// ctx ends when the consumer is closed or has failed permanently. Its cause is the error of Receive.
+	// ctx ends when the consumer is closed or has failed permanently. Receive then fails with the cause of ctx.
 	ctx     context.Context
 	cancel  context.CancelCauseFunc
 	stopped chan struct{} // closed when keepAttached has returned
 	close   func() error
 
-	newest atomic.Pointer[link] // it may have ended
+	newest atomic.Pointer[link] // the latest link, which may have ended
 	// attached signals that newest has changed.
 	attached chan struct{}
 	// replay is nil unless the subscription is a replay.
 	replay *replayCursor
-	// recreated is set from when a new link has had to create the durable subscription, until a gap has reported that.
+	// recreated is set when a new link had to create the durable subscription again, and cleared when a gap reports the loss.
 	recreated atomic.Bool
 
 	// receiveLock is held by the goroutine that is in Receive or Close. It guards the fields below.
 	receiveLock chan struct{}
 	reading     *link // the link that Receive reads
-	fetching    int   // the credit of reading, plus its prefetched messages
+	fetching    int   // the unused credit of reading, plus its prefetched messages
 	delivered   int
 	gaps        gapFilter
 }
 
-// Subscribe attaches a consumer. When it returns, a durable subscription or queue exists, and stores every later message.
+// Subscribe attaches a consumer. If s describes a durable subscription or a queue, that subscription or queue exists when
+// Subscribe returns, and stores every message that is published afterwards.
 //
-// Subscribe waits through a failover or a loss of the quorum, until ctx ends or, if that has no deadline, for
-// [Options.Timeout]. After that, ctx has no effect on the consumer.
+// During a failover or a loss of the quorum, Subscribe waits until ctx ends or, if ctx has no deadline, for [Options.Timeout].
+// Once Subscribe has returned, ctx has no effect on the consumer.
 func (c *Client) Subscribe(ctx context.Context, s Subscription) (*Consumer, error) {
 	if err := checkContext(ctx); err != nil {
 		return nil, err
@@ -91,7 +95,7 @@ func (c *Consumer) open(l *link) error {
 	switch isFirstLink := c.newest.Load() == nil; {
 	case isFirstLink:
 	case s.Durable != "":
-		// The node says whether a link has created its subscription only in answer to a position.
+		// The node reports whether a link has created its subscription only if the link requests a start position.
 		s.Start = cmp.Or(s.Start, Latest())
 	case c.replay == nil:
 	case c.replay.position() > 0:
@@ -110,7 +114,8 @@ func startNotice(properties map[string]any) string {
 	return notice
 }
 
-// Limits returns the limits that were in effect when the consumer last attached. They are zero if nothing is stored for it.
+// Limits returns the limits that were in effect when the consumer last attached. The result is zero if the cluster stores nothing
+// for the consumer.
 func (c *Consumer) Limits() Limits { return limitsOf(c.newest.Load().receiver.Properties()) }
 
 // logOverriddenLimits logs each limit that the subscription s has requested but was not granted.
@@ -133,12 +138,12 @@ func (c *Client) logOverriddenLimits(s *Subscription, granted Limits) {
 	}
 }
 
-// StartNotice says why the consumer did not begin at [Subscription.Start]: the subscription existed already, or the history
-// begins later. It is empty if the consumer did.
+// StartNotice explains why the consumer did not begin at [Subscription.Start]: either the subscription already existed, or the
+// retained history begins later. The result is empty if the consumer began at the requested position.
 func (c *Consumer) StartNotice() string { return c.startNotice }
 
-// AttachedSince returns when the consumer last attached, or the zero time while it is not attached. It tells an address without
-// messages from an outage, during which [Consumer.Receive] waits just the same.
+// AttachedSince returns when the consumer last attached, or the zero time while the consumer is not attached. Use it to
+// distinguish an idle address from an outage, because [Consumer.Receive] blocks in both cases.
 func (c *Consumer) AttachedSince() time.Time {
 	if l := c.newest.Load(); l.isOpen() {
 		return l.attached
@@ -146,7 +151,7 @@ func (c *Consumer) AttachedSince() time.Time {
 	return time.Time{}
 }
 
-// keepAttached replaces l whenever it ends, until c.ctx ends. It ends c.ctx after a permanent error.
+// keepAttached attaches a new link whenever the current link l ends, until c.ctx ends. A permanent error cancels c.ctx.
 func (c *Consumer) keepAttached(l *link) {
 	defer close(c.stopped)
 	for {
@@ -162,7 +167,7 @@ func (c *Consumer) keepAttached(l *link) {
 				c.client.options.Logger.Warn("posthouse: the node ended a consumer's link; attaching again",
 					"address", c.subscription.Address, "error", err)
 			}
-			// A link that the node ends again and again must not become a busy loop.
+			// Pause, to avoid a busy loop if the node ends every new link.
 			new(backoff).sleep(c.ctx, l.conn.ctx.Done())
 			l, err = c.client.attach(c.ctx, IsTemporary, c.open)
 		}
@@ -183,19 +188,19 @@ func (c *Consumer) keepAttached(l *link) {
 	}
 }
 
-// canResumeAfter reports whether to attach again after err has ended the link. After a takeover or a removal, that would undo
-// what another consumer or the operator has asked for.
+// canResumeAfter reports whether to attach again after err has ended the link. After a takeover or a removal, attaching again
+// would undo what another consumer or the operator has asked for.
 func (c *Consumer) canResumeAfter(err error) bool {
 	e, ok := errors.AsType[*Error](err)
 	wasRemoved := ok && amqp.Symbol(e.Condition) == amqp.ErrCondResourceDeleted
-	// A replay's hidden subscription is removed when an edge loses its interior router.
+	// A replay resumes after a removal, because its hidden subscription is removed when an edge loses its interior router.
 	return IsTemporary(err) || (wasRemoved && c.subscription.isReplay())
 }
 
-// Receive waits for the next delivery, which the caller must settle. It waits through failovers and outages.
+// Receive waits for the next delivery, which the caller must settle. It keeps waiting during failovers and outages.
 //
-// It returns ctx's error if that ends first, and the consumer stays usable. Any other error is permanent: for example, the
-// consumer is closed, another has taken over, or the subscription was removed.
+// If ctx ends first, Receive returns ctx's error, and the consumer stays usable. Any other error is permanent: for example, the
+// consumer is closed, another consumer has taken over the subscription, or the subscription was removed.
 func (c *Consumer) Receive(ctx context.Context) (*Delivery, error) {
 	if err := checkContext(ctx); err != nil {
 		return nil, err
@@ -227,8 +232,8 @@ func (c *Consumer) receive(ctx context.Context, prefetch int) (*Delivery, error)
 	}
 }
 
-// fetch returns the next message of c.reading, as frameReader has disguised it. It returns nil if it was interrupted, or has
-// moved to another link.
+// fetch returns the next message of c.reading, still wrapped by frameReader. It returns nil if the wait was interrupted, or if
+// the consumer has switched to another link.
 func (c *Consumer) fetch(ctx context.Context) *goamqp.Message {
 	l := c.reading
 	m := l.receiver.Prefetched()
@@ -249,18 +254,19 @@ func (c *Consumer) fetch(ctx context.Context) *goamqp.Message {
 	return m
 }
 
-// grantCredit tops up the link's credit once half of it is used. That takes one flow frame for many messages.
+// grantCredit tops up the link's credit once half of the prefetch is used, so that one flow frame serves many messages. With a
+// prefetch of 100, it grants 50 credits after every 50 messages.
 func (c *Consumer) grantCredit(wanted int) {
 	if c.subscription.StopAfter > 0 {
 		wanted = min(wanted, c.subscription.StopAfter-c.delivered)
 	}
 	if c.fetching <= wanted/2 {
-		_ = c.reading.receiver.IssueCredit(uint32(wanted - c.fetching)) // fails only during a drain, which Close alone starts
+		_ = c.reading.receiver.IssueCredit(uint32(wanted - c.fetching)) // This fails only during a drain, which only Close starts.
 		c.fetching = wanted
 	}
 }
 
-// awaitNextLink replaces c.reading, which has ended, unless ctx ends first.
+// awaitNextLink waits for keepAttached to attach a new link, and switches c.reading to that link, unless ctx ends first.
 func (c *Consumer) awaitNextLink(ctx context.Context) {
 	for c.newest.Load() == c.reading {
 		select {
@@ -277,7 +283,8 @@ func (c *Consumer) awaitNextLink(ctx context.Context) {
 	}
 }
 
-// admit returns the delivery of a message from fetch, or nil if there is none that the application should start on.
+// admit turns a result of fetch into a Delivery. It returns nil if there is no message, or if the application should not process
+// the message.
 func (c *Consumer) admit(wrapped *goamqp.Message) *Delivery {
 	if wrapped == nil {
 		return nil
@@ -287,7 +294,7 @@ func (c *Consumer) admit(wrapped *goamqp.Message) *Delivery {
 		return nil
 	}
 	if !d.isWorthStarting() {
-		_ = d.Release() // if that fails, the link has ended, which releases it too
+		_ = d.Release() // this fails only if the link has ended, which also releases the message
 		return nil
 	}
 	if c.recreated.Swap(false) {
@@ -302,13 +309,15 @@ func (c *Consumer) admit(wrapped *goamqp.Message) *Delivery {
 	return d
 }
 
-// closeTimeout is how long Close waits for the node. It leaves time within the 30 seconds that supervisors commonly allow.
+// closeTimeout is how long Close waits for the node. It is well within the 30 seconds that process supervisors commonly allow for
+// a shutdown.
 const closeTimeout = 10 * time.Second
 
-// Close detaches the consumer. A durable subscription or queue stays, and keeps storing messages.
+// Close detaches the consumer. A durable subscription or queue is not deleted, and keeps storing messages.
 //
-// Close returns the prefetched messages, and waits up to 10 seconds until the consumer's acknowledgements are stored. After
-// an error, acknowledged messages may be delivered again. Deliveries that are not settled yet are delivered again in any case.
+// Close releases the prefetched messages back to the cluster, and waits up to 10 seconds until the consumer's acknowledgements
+// are stored. If Close returns an error, acknowledged messages may be redelivered. Unsettled deliveries are redelivered in any
+// case.
 func (c *Consumer) Close() error {
 	return c.close()
 }
@@ -323,7 +332,8 @@ func (c *Consumer) leave() error {
 	l := c.newest.Load()
 	if !l.isOpen() {
 		l.discard()
-		// Receive reports a failure, so it needs no repeating. During an outage, the last acknowledgements are in doubt.
+		// Receive already reports a permanent failure. An outage is an error here, because the last acknowledgements may not have
+		// been stored.
 		if hasFailed || c.delivered == 0 {
 			return nil
 		}
@@ -331,11 +341,11 @@ func (c *Consumer) leave() error {
 	}
 	ctx, cancel := context.WithTimeoutCause(context.Background(), closeTimeout, timeoutError(closeTimeout))
 	defer cancel()
-	// Leaving with an unsettled message would count as a failed delivery of it. So the credit is withdrawn, which stops
-	// the flow of messages, and those that have arrived are released.
+	// Detaching with an unsettled message would count as a failed delivery of that message. So drain the credit to stop the flow
+	// of messages, and release the messages that have already arrived.
 	if l == c.reading && c.fetching > 0 && l.receiver.DrainCredit(ctx, nil) == nil {
 		for m := l.receiver.Prefetched(); m != nil; m = l.receiver.Prefetched() {
-			_ = l.receiver.ReleaseMessage(context.Background(), m) // a failure also fails closeReceiver
+			_ = l.receiver.ReleaseMessage(context.Background(), m) // if this fails, so does closeReceiver
 		}
 	}
 	if err := l.closeReceiver(ctx); err != nil {
@@ -344,11 +354,11 @@ func (c *Consumer) leave() error {
 	return nil
 }
 
-// Unsubscribe closes the consumer, and deletes its durable subscription with the backlog. For ten minutes, an operator can
-// undo that with `posthouse subscription undelete`.
+// Unsubscribe closes the consumer, and deletes its durable subscription with the backlog. For ten minutes, an operator can undo
+// the deletion with `posthouse subscription undelete`. Without a durable subscription, Unsubscribe is the same as Close.
 //
-// It fails after Close, for a shared subscription that has other consumers, and for a queue, which
-// only an operator can remove.
+// Unsubscribe fails after Close, for a shared subscription that has other consumers, and for a queue, which only an operator can
+// remove.
 func (c *Consumer) Unsubscribe(ctx context.Context) error {
 	if err := checkContext(ctx); err != nil {
 		return err
@@ -360,14 +370,15 @@ func (c *Consumer) Unsubscribe(ctx context.Context) error {
 	if s.Durable == "" {
 		return c.Close()
 	}
-	// A consumer that has closed or failed has no claim on the subscription any more. Another may have taken it over.
+	// A closed or failed consumer must not delete the subscription, because another consumer may have taken it over.
 	if cause := context.Cause(c.ctx); cause != nil {
 		return fmt.Errorf("unsubscribe %s: %w", s.Durable, cause)
 	}
-	_ = c.Close() // its outcomes do not matter if the backlog is deleted
+	_ = c.Close() // lost outcomes do not matter, because the backlog is about to be deleted
 	ctx, cancel := c.client.withTimeout(ctx)
 	defer cancel()
-	// What closing does is fixed when a link attaches, so this takes another link. The consumer's own links never delete.
+	// Whether closing a link deletes the subscription is fixed when the link attaches. The consumer's own links always keep the
+	// subscription, so deleting it needs another link.
 	o := s.receiverOptions()
 	o.Properties[propOnClose] = "remove"
 	l, err := c.client.attach(ctx, isOutage, func(l *link) error { return l.openReceiver(s.Address, o) })

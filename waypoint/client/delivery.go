@@ -13,34 +13,38 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// Delivery is a received message. Settle it once, with Ack, Retry, Release or Reject, from any goroutine.
+// Delivery is a received message. Settle it once, from any goroutine, with Ack, Retry, Release or Reject.
 //
-// Those methods do not wait for the cluster. If a node fails just then, the message is delivered again.
+// These methods do not wait for the cluster to store the outcome. If a node fails at that moment, the message is redelivered. The
+// methods return [ErrSettled] if the delivery is already settled, and [ErrDeliveryLost] if its link has ended.
 type Delivery struct {
 	Message
 
-	// ID is the ID that the publisher gave the message. Message.ID is empty, so that publishing Message again makes a new
-	// message. With the old ID, the cluster could take it for a duplicate and discard it.
+	// ID is the ID that the publisher gave the message. The embedded Message.ID is left empty, so that republishing Message
+	// creates a new message. With the old ID, the cluster could discard the new message as a duplicate.
 	ID string
-	// Address is where the message was published. It differs from the subscription's address if that is a pattern or a list.
+	// Address is where the message was published. It differs from [Subscription.Address] if that field is a pattern or a list.
 	Address string
-	// Sequence rises with each stored message of the address, but not by one. It is 0 for a direct message.
+	// Sequence is the message's sequence number, similar to an offset in Kafka. The numbers of an address increase, but are not
+	// consecutive. Sequence is 0 for a direct message, which is a message that was forwarded without being stored.
 	Sequence uint64
-	// CopyOf is the Sequence of the original, if this message was dropped and has been recovered. Otherwise it is 0.
+	// CopyOf is the Sequence of the original, if this message is the recovered copy of a dropped message. Otherwise CopyOf is 0.
 	CopyOf uint64
 	// Time is when the cluster stored the message. It is zero for a direct message.
 	Time time.Time
 	// Redelivered is set if a consumer may have seen this stored message before.
 	Redelivered bool
-	// Attempt is 1 at the first delivery. It rises when a delivery is retried, times out or is interrupted, also by a failover.
+	// Attempt is 1 for the first delivery. It increases whenever a delivery is retried, times out or is interrupted, for example
+	// by a failover.
 	Attempt int
 
-	// Gap reports messages that were lost before this one. It is nil if there are none.
+	// Gap reports messages that were lost before this delivery. It is nil if there is no loss to report.
 	Gap *Gap
 	// DeadLetter says why the message was moved to a dead-letter queue. It is nil for other messages.
 	DeadLetter *DeadLetter
 
-	// Raw is the whole message in go-amqp's form, and Encoded is its bytes. Changing Body in place may change both.
+	// Raw is the whole message as a go-amqp value, and Encoded is the message's AMQP encoding. Both may share memory with Body,
+	// so changing Body in place may change Raw and Encoded too.
 	Raw     *goamqp.Message
 	Encoded []byte
 	// DecodeError is set if go-amqp cannot represent a part of the message. The other fields then lack that part.
@@ -48,9 +52,9 @@ type Delivery struct {
 
 	client   *Client
 	link     *link
-	wrapped  *goamqp.Message // what go-amqp has received, and needs for settling
+	wrapped  *goamqp.Message // the message as go-amqp received it, which is needed for settling
 	replay   *replayCursor   // nil unless the consumer is a replay
-	replyID  any             // the correlation-id of a reply; it keeps its AMQP type, which the requester may compare too
+	replyID  any             // the correlation-id for a reply; keeps its AMQP type, which the requester may compare too
 	recorder *recorder       // set only by RunHandler, whose deliveries have no client or link
 	settled  atomic.Bool
 }
@@ -59,13 +63,14 @@ type Delivery struct {
 type DeadLetter struct {
 	// Reason is "rejected", "max-deliveries", "expired", "max-age" or "operator".
 	Reason string
-	// Error is "posthouse:rejected: <reason>" after [Delivery.Reject], or else the last error of a handler.
-	// It is cut to 2 KiB, and can be empty.
+	// Error is "posthouse:rejected: <reason>" after [Delivery.Reject], and otherwise the last error that a handler returned. The
+	// text is truncated to 2 KiB, and can be empty.
 	Error string
 	// Address and Subscription say where the message came from.
 	Address      string
 	Subscription string
-	// Deliveries is how often it was delivered there.
+	// Deliveries is the number of failed deliveries from that subscription, as counted for [Limits.MaxDeliveries]. A released
+	// delivery is not included.
 	Deliveries int
 }
 
@@ -102,7 +107,7 @@ func newDelivery(c *Client, l *link, wrapped *goamqp.Message, address string) *D
 	d.Sequence = unsigned(annotations[annotationSequence])
 	d.CopyOf = unsigned(annotations[annotationCopyOf])
 	d.Time, _ = annotations[annotationTime].(time.Time)
-	// The header of a direct message is the publisher's, and says nothing about deliveries.
+	// The publisher wrote the header of a direct message, so that header says nothing about deliveries.
 	if header := d.Raw.Header; header != nil && d.isStored() {
 		d.Redelivered = !header.FirstAcquirer
 		d.Attempt += int(header.DeliveryCount)
@@ -126,29 +131,29 @@ func deadLetterOf(annotations goamqp.Annotations) *DeadLetter {
 
 func (d *Delivery) isStored() bool { return d.Sequence > 0 }
 
-// isWorthStarting reports whether the application should start on a delivery that was fetched ahead.
+// isWorthStarting reports whether the application should start to process a prefetched delivery.
 func (d *Delivery) isWorthStarting() bool {
 	switch {
 	case !d.isStored():
-		// A direct message exists nowhere else.
+		// A direct message is not stored, so it would be lost otherwise.
 		return true
 	case !d.link.isOpen():
-		// It cannot be acknowledged. The cluster delivers it again, perhaps to another consumer.
+		// The message can no longer be acknowledged. The cluster redelivers it, perhaps to another consumer.
 		return false
 	}
-	// The node would cut off a job that is still running at the end of its drain, and the job would run twice.
+	// A draining node closes the connection at the end of the drain. A job that is still running then would run twice.
 	return !d.link.conn.draining.Load()
 }
 
-// Ack acknowledges the message, which removes it from the backlog. It also acknowledges the delivery's gap.
+// Ack acknowledges the message, which removes the message from the backlog. Ack also acknowledges the delivery's gap.
 func (d *Delivery) Ack() error { return d.settle(settlement{outcome: Acked}) }
 
-// Retry reports that processing has failed. A stored message is delivered again after [Limits.RedeliveryDelay], and the
+// Retry reports that processing has failed, like a nack. A stored message is redelivered after [Limits.RedeliveryDelay], and the
 // failure counts toward [Limits.MaxDeliveries].
 func (d *Delivery) Retry() error { return d.retry(nil) }
 
-// RetryAfter is Retry with a delay for this one retry, instead of [Limits.RedeliveryDelay]. A negative delay is none, and the
-// longest is 49 days. Only a stored message can be delayed.
+// RetryAfter is like Retry, but uses delay instead of [Limits.RedeliveryDelay] for this retry. A negative delay counts as 0, and
+// the maximum is 49 days. Only a stored message can be delayed.
 func (d *Delivery) RetryAfter(delay time.Duration) error {
 	return d.retry(goamqp.Annotations{annotationDelay: retryMillis(delay)})
 }
@@ -157,8 +162,8 @@ func retryMillis(delay time.Duration) int64 {
 	return min(max(delay, 0), amqp.MaxRetryDelay).Milliseconds()
 }
 
-// RetryAfter returns an error that wraps err. If a handler of [Client.Consume] returns it, the message is retried as by
-// [Delivery.RetryAfter]. The result is an error even if err is nil.
+// RetryAfter returns an error that wraps err. If a handler of [Client.Consume] returns this error, the message is retried after
+// delay, as with [Delivery.RetryAfter]. The result is not nil even if err is nil.
 func RetryAfter(delay time.Duration, err error) error { return &retryAfterError{delay, err} }
 
 type retryAfterError struct {
@@ -170,20 +175,20 @@ func (e *retryAfterError) Error() string { return fmt.Sprintf("%v (retry after %
 
 func (e *retryAfterError) Unwrap() error { return e.cause }
 
-// requestedRetry returns the result of RetryAfter that err wraps, or nil.
+// requestedRetry returns the retryAfterError in err's chain, or nil.
 func requestedRetry(err error) (request *retryAfterError) {
 	defer func() { _ = recover() }() // a handler may have returned a nil pointer, whose Unwrap panics
 	errors.As(err, &request)
 	return request
 }
 
-// fail is Retry with the error that the message's dead letter is to show.
+// fail is like Retry, but also sends err, which becomes DeadLetter.Error if the message is dead-lettered.
 func (d *Delivery) fail(err error) error {
 	if !d.isStored() {
-		// There will be no dead letter, and the outcome would show the error to the publisher.
+		// A direct message never becomes a dead letter, and the outcome would reveal err to the publisher.
 		return d.Retry()
 	}
-	text := fmt.Sprint(err) // unlike err.Error, this survives a nil pointer
+	text := fmt.Sprint(err) // unlike err.Error, Sprint does not panic on a nil pointer
 	annotations := goamqp.Annotations{string(amqp.AnnotationDeliveryError): reasonText(text)}
 	if request := requestedRetry(err); request != nil {
 		annotations[annotationDelay] = retryMillis(request.delay)
@@ -195,18 +200,18 @@ func (d *Delivery) retry(annotations goamqp.Annotations) error {
 	return d.settle(settlement{outcome: Retried, annotations: annotations})
 }
 
-// Release returns the message unprocessed. A stored message is delivered again, and no failure is counted.
+// Release hands the message back unprocessed. A stored message is redelivered, and the attempt does not count as a failure.
 func (d *Delivery) Release() error { return d.settle(settlement{outcome: Released}) }
 
-// Reject reports that the message can never be processed. It moves to the dead-letter queue with the reason, if the policy
-// names one for the address. Otherwise it is dropped.
+// Reject reports that the message can never be processed. If the policy names a dead-letter queue for the address, the message
+// moves there with the reason. Otherwise the message is dropped.
 func (d *Delivery) Reject(reason string) error {
 	return d.settle(settlement{outcome: Rejected, reason: reasonText(reason)})
 }
 
-// reasonText returns as much of a reason as an outcome can carry.
+// reasonText truncates reason to fit into an outcome, and makes the text valid UTF-8.
 func reasonText(reason string) string {
-	const maxReason = 2 << 10 // the node stores an outcome of up to 4 KiB, and go-amqp fails on one that exceeds a frame
+	const maxReason = 2 << 10 // The node stores an outcome of up to 4 KiB, and go-amqp fails if an outcome exceeds a frame.
 	if len(reason) > maxReason {
 		reason = reason[:maxReason]
 	}

@@ -20,22 +20,27 @@ import (
 )
 
 const (
-	// dialTimeout bounds the connection to one node, including the login, which a busy node delays by up to 9 seconds.
+	// dialTimeout bounds an attempt to connect to one node, including the login, which a busy node delays by up to 9 seconds.
 	dialTimeout = 15 * time.Second
-	// fallbackDelay is how long a node may take before the next one is tried as well. A frozen node does not even refuse.
+	// fallbackDelay is how long dialAny waits for a node before it tries the next node in parallel. Waiting for an error is not
+	// enough, because a frozen node neither answers nor refuses the connection.
 	fallbackDelay = time.Second
 )
 
 // dialResult is the result of an attempt to connect to one node.
 type dialResult struct {
-	index int         // of the node
+	index int         // the node's index in the list that dialAny was given
 	conn  *connection // nil if the attempt has failed
-	err   error       // with a connection: why the node is not healthy, or nil
+	err   error       // why the attempt has failed or, if conn is set, why the node is unhealthy
 }
 
-// dialAny connects to the first of the nodes that is healthy. If there is none, it connects to one that lacks only a quorum,
-// because direct messages need none. It tries each node once. The result's err says whether its node is healthy, or has the
-// errors of all nodes if there is no connection.
+// dialAny tries each node once, and returns the first connection to a healthy node. If no node is healthy, dialAny falls back to
+// a node that only lacks a quorum, because direct messages need no quorum. The result then has both conn and err. If there is no
+// connection at all, err has the errors of all nodes.
+//
+// The attempts overlap, so that a frozen node does not cost a whole dialTimeout. The next attempt starts when an earlier attempt
+// ends, or after fallbackDelay. For example, if node A is frozen and B refuses connections, dialAny tries A at once, B after 1 s,
+// and C as soon as B has refused.
 func dialAny(ctx context.Context, nodes []*node, o *Options) dialResult {
 	o, err := o.withToken(ctx)
 	if err != nil {
@@ -52,8 +57,8 @@ func dialAny(ctx context.Context, nodes []*node, o *Options) dialResult {
 			go dialAndReport(ctx, nodes[started], started, o, results)
 			started++
 		}
-		// Each node gets its head start. After the last one's, silent nodes are worth waiting for only if no node has given
-		// an answer to go by.
+		// Wait for fallbackDelay before starting the next attempt. Once all attempts have started, wait longer for silent nodes
+		// only if there is no usable answer yet: neither a fallback connection nor a refused login.
 		var fallbackTimer <-chan time.Time
 		hasAnswer := fallback.conn != nil || slices.ContainsFunc(failures, isLoginError)
 		if started < len(nodes) || hasAnswer {
@@ -89,12 +94,12 @@ func dialAny(ctx context.Context, nodes []*node, o *Options) dialResult {
 
 var errTokenUnchecked = temporary(errors.New("the node cannot check the token: it does not know the token's key, or is busy; see its log"))
 
-// dialFirst is dialAny, repeated until ctx ends while the nodes cannot check the token. After an issuer has rotated its keys,
-// it is the first attempt that makes them fetch the new one.
+// dialFirst calls dialAny, and retries every second until ctx ends while the nodes cannot check the token. After an issuer has
+// rotated its keys, the first attempt fails, but makes the cluster fetch the new key.
 func dialFirst(ctx context.Context, nodes []*node, o *Options) dialResult {
 	r := dialAny(ctx, nodes, o)
 	for errors.Is(r.err, errTokenUnchecked) && tick.Sleep(ctx, time.Second) {
-		// An attempt that ctx has cut short would hide the reason.
+		// Ignore the error of an attempt that ctx has interrupted, because that error would hide errTokenUnchecked.
 		if next := dialAny(ctx, nodes, o); next.conn != nil || ctx.Err() == nil {
 			r = next
 		}
@@ -102,7 +107,7 @@ func dialFirst(ctx context.Context, nodes []*node, o *Options) dialResult {
 	return r
 }
 
-// dialAndReport connects to a node and sends the result. If ctx has ended, the result is no longer wanted.
+// dialAndReport connects to a node and sends the result to results. If ctx has ended, it discards the connection instead.
 func dialAndReport(ctx context.Context, n *node, index int, o *Options, results chan<- dialResult) {
 	r := dialResult{index: index}
 	r.conn, r.err = dial(ctx, n, o)
@@ -119,8 +124,8 @@ func (r dialResult) discard() {
 	}
 }
 
-// summarize joins the failures of all nodes. A nil failure is that of a node that has not answered. The result is permanent
-// if any failure is: a node that is merely down says nothing about a wrong password.
+// summarize joins the failures of all nodes. A nil failure means that the node has not answered. The result is permanent if any
+// failure is permanent, because a wrong password is still wrong when another node is merely down.
 func summarize(ctx context.Context, nodes []*node, failures []error) error {
 	isPermanent := false
 	for i, err := range failures {
@@ -142,7 +147,7 @@ func isLoginError(err error) bool {
 	return errors.Is(err, ErrLoginRefused) || errors.Is(err, ErrLoginRequired)
 }
 
-// dial connects to one node and logs in. If the node lacks a quorum, it returns both the connection and an error.
+// dial connects to one node and logs in. If the node lacks a quorum, dial returns both the connection and an error.
 func dial(ctx context.Context, n *node, o *Options) (*connection, error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, dialTimeout, timeoutError(dialTimeout))
 	defer cancel()
@@ -164,7 +169,8 @@ func dial(ctx context.Context, n *node, o *Options) (*connection, error) {
 	}
 	c.abort(err)
 	if lost, ok := errors.AsType[*connectionLostError](err); ok {
-		// A node refuses a connection by opening and closing it. Its error says whether that is temporary.
+		// A node refuses a connection with an open frame followed by a close frame. The error in the close frame determines
+		// whether the refusal is temporary.
 		if isRefusal {
 			return nil, refusal
 		}
@@ -173,7 +179,7 @@ func dial(ctx context.Context, n *node, o *Options) (*connection, error) {
 	return nil, err
 }
 
-// open runs the TLS handshake, the login and the exchange of open frames. It returns when they end or c is aborted.
+// open runs the TLS handshake, the login and the exchange of open frames. To interrupt open, abort c.
 func (c *connection) open(o *Options) error {
 	n := c.node
 	nc := c.tcp
@@ -197,7 +203,7 @@ func (c *connection) open(o *Options) error {
 			return errors.New("Options.WrapConn returned nil; return the connection or a wrapper of it")
 		}
 	}
-	// go-amqp has no SCRAM, so the login happens before it takes over.
+	// go-amqp does not support SCRAM, so log in before handing the connection to go-amqp.
 	nc, err := endpoint.Login(nc, n.host, credentials)
 	if err != nil {
 		return explainLogin(err, n, credentials)
@@ -209,7 +215,8 @@ func (c *connection) open(o *Options) error {
 		HostName:     n.host,
 		IdleTimeout:  o.IdleTimeout, // makes the node send heartbeats
 		MaxFrameSize: maxFrameSize,
-		// The client resends by itself, and a rejection tells it early to look for another node.
+		// Have the node reject messages during an outage instead of holding them. The client resends by itself, and a rejection
+		// is an early signal to look for another node.
 		Properties: map[string]any{"posthouse:outage": "reject"},
 	})
 	if err != nil {

@@ -1,4 +1,5 @@
-// Package client publishes and receives messages over AMQP 1.0, and moves to another node when its node fails.
+// Package client publishes and receives messages over AMQP 1.0, and fails over automatically between the nodes of a Posthouse
+// cluster.
 //
 // Connect once, and share the [Client] among goroutines:
 //
@@ -12,30 +13,37 @@
 //		return bill(d.Body) // nil acknowledges the message, and an error retries it
 //	})
 //
-// [Client.NewPublisher] pipelines publishes, [Client.Subscribe] receives without a callback, and [Client.Request] waits for
-// a reply. [RunHandler] tests a handler without a node.
+// [Client.NewPublisher] pipelines publishes, [Client.Subscribe] receives without a callback, and [Client.Request] waits for a
+// reply. [RunHandler] tests a handler without a node.
 //
 // deploy/docs/clients/go.md is a guide to the package, and deploy/docs/tutorials has complete programs.
 //
+// # Terms
+//
+// A stored message is kept on disk for a queue or a durable subscription. A direct message is forwarded to the connected
+// subscribers without being stored. An outcome is the receiver's answer to a message, like a publisher confirm or a consumer's
+// ack in RabbitMQ. To settle a delivery is to give it an outcome. The policy is the cluster-wide set of rules that operators
+// maintain.
+//
 // # Failover
 //
-// A client has one connection. It leaves a node that closes it, that is silent for 5 seconds, or that has lost its quorum
-// while another node has one. At the next node it attaches its publishers and consumers again, so the application sees only a
-// pause.
+// A client has one connection at a time. The client fails over if its node closes the connection, is silent for 5 seconds
+// ([Options.IdleTimeout]), or has lost the quorum while another node has a quorum. Publishers and consumers attach again at the
+// next node, so the application sees only a pause.
 //
-//   - Messages without an outcome are sent again, in order. Queues and durable subscriptions store each only once.
-//     Direct messages are not stored, so their receivers can get a second copy.
-//   - Messages that were received but not acknowledged are delivered again, with [Delivery.Redelivered] set. Make handlers
-//     safe to run twice.
+//   - Published messages that have no outcome yet are resent, in order. Queues and durable subscriptions deduplicate resent
+//     messages. Direct messages are not deduplicated, so their receivers can get a second copy.
+//   - Messages that were received but not acknowledged are redelivered, with [Delivery.Redelivered] set. Make handlers
+//     idempotent.
 //
 // # Errors
 //
-// [IsTemporary] tells whether an operation may succeed later. An error that a node has sent is an [*Error]. A publish that
-// fails was not stored, unless its error matches [ErrOutcomeUnknown]. An invalid argument, such as a property that
-// AMQP cannot express, is a permanent error that names the field.
+// [IsTemporary] reports whether a failed operation may succeed later. An error that a node has sent is an [*Error]. If a publish
+// fails, the message was not stored, unless the error matches [ErrOutcomeUnknown]. An invalid argument, such as a property that
+// AMQP cannot express, causes a permanent error that names the field.
 //
 // # Protocol
 //
-// The package is built on github.com/Azure/go-amqp, and speaks only standard AMQP 1.0. The link properties and annotations
-// that it uses are open to any client; see deploy/docs/reference/amqp.md.
+// The package is built on github.com/Azure/go-amqp, and speaks only standard AMQP 1.0. Any other client can use the same link
+// properties and annotations; see deploy/docs/reference/amqp.md.
 package client

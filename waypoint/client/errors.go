@@ -15,11 +15,11 @@ import (
 var (
 	// ErrClosed means that the client, publisher or consumer was closed.
 	ErrClosed = errors.New("closed")
-	// ErrLoginRequired means that the node needs a login, and the options have none.
+	// ErrLoginRequired means that the node requires a login, but the client has no credentials.
 	ErrLoginRequired = errors.New("the node requires a login")
 	// ErrLoginRefused means that the node did not accept the user, password, token or certificate.
 	ErrLoginRefused = errors.New("the login was refused")
-	// ErrSettled means that a delivery was acknowledged, retried, released or rejected before.
+	// ErrSettled means that the delivery has already been acknowledged, retried, released or rejected.
 	ErrSettled = errors.New("the delivery is already settled")
 	// ErrStopped means that a consumer has received the number of messages in [Subscription.StopAfter].
 	ErrStopped = errors.New("the consumer has received all the messages that it asked for")
@@ -27,22 +27,24 @@ var (
 
 // Temporary errors. Test for them with errors.Is.
 var (
-	// ErrNoConsumer means that a message was released: its address stores nothing, and no consumer took it.
+	// ErrNoConsumer means that a published message was not delivered, because the address stores nothing and no consumer took the
+	// message. The AMQP outcome was "released".
 	ErrNoConsumer = temporary(errors.New("no consumer took the message"))
-	// ErrDeliveryLost means that a delivery could not be settled, because its link has ended. A stored message is
-	// delivered again.
+	// ErrDeliveryLost means that a delivery could not be settled because its link has ended, for example in a failover. A stored
+	// message is redelivered.
 	ErrDeliveryLost = temporary(errors.New("the delivery's link has ended, so a stored message will be delivered again"))
 )
 
-// ErrOutcomeUnknown accompanies the error of a message that may have been stored or delivered all the same. To publish it
-// again without a duplicate, give it the same [Message.ID] both times.
+// ErrOutcomeUnknown means that a message may have been stored or delivered although the publish failed. It is wrapped together
+// with the cause of the failure, so test for it with errors.Is. To be able to retry without creating a duplicate, use the same
+// [Message.ID] for every attempt.
 var ErrOutcomeUnknown = errors.New("the message may have been stored or delivered")
 
 // IsTemporary reports whether the operation that returned err may succeed later, without a change to the program or to
 // the cluster's configuration. Examples are an outage, a timeout and a full queue. A refused login, a missing permission,
 // an invalid selector and a subscription that another consumer has taken over are permanent.
 func IsTemporary(err error) bool {
-	// The outermost classification wins, so that a summary can overrule the errors in it.
+	// The outermost classification wins, so that the result of summarize can overrule the errors that it wraps.
 	if e, ok := errors.AsType[classifier](err); ok {
 		return e.isTemporary()
 	}
@@ -66,16 +68,15 @@ func permanent(err error) error { return &classified{error: err} }
 func (e *classified) Unwrap() error     { return e.error }
 func (e *classified) isTemporary() bool { return e.temporary }
 
-// Error is an error that a node has sent (AMQP 2.8.14): it has rejected a message, or refused or ended a link or a
-// connection.
+// Error is an error that a node has sent (AMQP 2.8.14) to reject a message, or to refuse or end a link or a connection.
 type Error struct {
 	// Condition is the AMQP error condition, such as "amqp:unauthorized-access".
 	Condition string
-	// Description says what went wrong, for people.
+	// Description is a human-readable explanation.
 	Description string
 	// Reason says why a message was rejected, such as "limit", "disk" or "size". It can be empty.
 	Reason string
-	// RetryAfter is how long to wait before another attempt, or 0 if the node gave no advice.
+	// RetryAfter is how long to wait before a retry, or 0 if the node did not suggest a delay.
 	RetryAfter time.Duration
 	// Info has further details, such as the "subscription" that is full. It can be nil.
 	Info map[string]any
@@ -97,20 +98,20 @@ func (e *Error) isTemporary() bool {
 	case amqp.ErrCondConnectionForced, amqp.ErrCondDetachForced, amqp.ErrCondInternalError:
 		return true
 	case amqp.ErrCondResourceLimitExceeded:
-		// Such a message alone exceeds a limit, so it does not fit even into an empty backlog.
+		// With these reasons, the message by itself exceeds a limit, so even an empty backlog would reject it.
 		neverFits := e.Reason == "size" || e.Reason == "delay"
 		return !neverFits
 	}
 	return e.RetryAfter > 0
 }
 
-// lacksQuorum reports whether the node has refused only because it is cut off from the cluster. Another node, or the same
-// one after an election, would not.
+// lacksQuorum reports whether the node has refused only because it cannot reach a quorum. A retry can succeed at another node, or
+// at the same node after an election.
 func (e *Error) lacksQuorum() bool {
 	return e.Reason == "no-quorum" || e.Reason == "isolated"
 }
 
-// retryAfter returns the pause that a node has advised in err, or 0.
+// retryAfter returns the retry delay that a node has suggested in err, or 0.
 func retryAfter(err error) time.Duration {
 	if e, ok := errors.AsType[*Error](err); ok {
 		return e.RetryAfter
@@ -145,13 +146,13 @@ func convertError(err error) error {
 	return err
 }
 
-// endsLink reports whether an error of go-amqp means that its link is no longer usable.
+// endsLink reports whether an error of go-amqp means that the link is no longer usable.
 func endsLink(err error) bool {
 	return isError[*goamqp.LinkError](err) || isError[*goamqp.SessionError](err) || isError[*goamqp.ConnError](err)
 }
 
-// isOutage reports whether a link failed because of a node or the network, and not because of what it asked for. Reaching
-// a quota is temporary too, but it is not an outage: waiting for it to pass is the application's decision.
+// isOutage reports whether an attach failed because of a node or the network, and not because of what the link requested. An
+// exceeded quota is temporary too, but is not an outage, because the application must decide whether to wait for the quota.
 func isOutage(err error) bool {
 	if e, ok := errors.AsType[*Error](err); ok && amqp.Symbol(e.Condition) == amqp.ErrCondResourceLimitExceeded {
 		return e.lacksQuorum() || isError[*connectionLostError](err)
@@ -159,8 +160,8 @@ func isOutage(err error) bool {
 	return IsTemporary(err)
 }
 
-// connectionLostError says why a connection has ended. It is temporary whatever the cause, because the client tries to connect
-// again. If that is refused, the refusal becomes the error.
+// connectionLostError says why a connection has ended. The error is temporary whatever the cause, because the client reconnects.
+// If the reconnection is refused, operations fail with the refusal instead.
 type connectionLostError struct {
 	node  string
 	cause error
@@ -173,7 +174,8 @@ func (e *connectionLostError) Error() string {
 func (e *connectionLostError) Unwrap() error     { return e.cause }
 func (e *connectionLostError) isTemporary() bool { return true }
 
-// waitError returns the error for a wait that ctx has ended. obstacle says what the operation waited for, and can be nil.
+// waitError returns the error for a wait that ended because ctx did. stallReason says why the operation was blocked, and can be
+// nil.
 func waitError(ctx context.Context, stallReason error) error {
 	cause := context.Cause(ctx)
 	if stallReason == nil {

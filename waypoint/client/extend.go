@@ -6,10 +6,12 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// Extend reports that the message is still being processed, which starts its [Limits.AckTimeout] again. A long job calls
-// it whenever it has made progress, for up to 12 hours. It does not undo a timeout that has passed already.
+// Extend reports that the message is still being processed, which restarts the delivery's [Limits.AckTimeout]. A long job should
+// call Extend whenever it has made progress, and can keep the delivery for up to 12 hours. Extend does not undo a timeout that
+// has already expired.
 //
-// Extend does not wait for the cluster. It fails with [ErrSettled] or [ErrDeliveryLost].
+// Extend does not wait for the cluster. It returns [ErrSettled] if the delivery is already settled, and [ErrDeliveryLost] if the
+// link has ended.
 func (d *Delivery) Extend() error {
 	if err := d.check(); err != nil {
 		return err
@@ -20,10 +22,10 @@ func (d *Delivery) Extend() error {
 	if d.recorder != nil {
 		return nil // RunHandler has no ack timeout
 	}
-	// go-amqp cannot send the state received (3.4.1), so the frame goes straight to the socket.
+	// go-amqp cannot send the delivery state "received" (AMQP 3.4.1), so write the frame directly to the socket.
 	channel, id := parseDeliveryTag(d.wrapped.DeliveryTag)
 	frame := amqp.AppendFrame(nil, channel, &amqp.Disposition{Role: amqp.RoleReceiver, First: id, Last: id, State: amqp.Received{}})
-	// A link ends before its session does, so the frame cannot follow the session's end.
+	// A link ends before its session does, so checking the link ensures that the frame is not sent after the session's end frame.
 	if !d.link.conn.socket.insertIf(d.link.isOpen, frame) {
 		return ErrDeliveryLost
 	}

@@ -1,13 +1,13 @@
 package client
 
-// One goroutine keeps the client at a healthy node. Publishers and consumers know nothing of nodes: when their link ends, they
-// attach a new one on whichever connection is current.
+// One goroutine, Client.supervise, keeps the client connected to a healthy node. Publishers and consumers are unaware of nodes:
+// when a link ends, its owner attaches a new link on the current connection.
 //
-//	The node             The client notices              and then
-//	dies                 the connection ends             connects to another node
-//	freezes              no heartbeat for IdleTimeout    the same
-//	loses its quorum     the link to $quorum ends        moves as soon as another node has a quorum
-//	drains               the link to $quorum ends        stays, so that consumers can finish; the node then disconnects it
+//	The node            How the client notices          What the client does
+//	dies                the connection ends             connects to another node
+//	freezes             no heartbeat for IdleTimeout    connects to another node
+//	loses its quorum    the link to $quorum ends        fails over as soon as another node has a quorum
+//	drains              the link to $quorum ends        stays until the node disconnects, so that consumers can finish
 
 import (
 	"context"
@@ -19,7 +19,7 @@ import (
 // outageLogInterval is the time between log lines while no node is reachable.
 const outageLogInterval = 30 * time.Second
 
-// supervise replaces the connection whenever that helps, until c.ctx ends. trouble is why conn's node is not healthy, or nil.
+// supervise replaces conn whenever a failover is needed, until c.ctx ends. healthErr is why conn's node is unhealthy, or nil.
 func (c *Client) supervise(conn *connection, healthErr error) {
 	defer close(c.supervised)
 	for {
@@ -37,7 +37,7 @@ func (c *Client) supervise(conn *connection, healthErr error) {
 		close(c.connected)
 		c.connected = make(chan struct{})
 		c.mu.Unlock()
-		// This ends the links, whose owners then find the new connection.
+		// Closing the old connection ends its links. The publishers and consumers then attach on the new connection.
 		conn.close(errors.New("the client has moved to " + next.conn.node.url))
 		c.options.Logger.Info("posthouse: connected", "node", next.conn.node.url)
 		conn = next.conn
@@ -45,8 +45,8 @@ func (c *Client) supervise(conn *connection, healthErr error) {
 	}
 }
 
-// awaitReplacement returns a new connection when conn has ended, or when its node lacks a quorum that another has. The result
-// has no connection if the client has stopped.
+// awaitReplacement returns a new connection when conn has ended, or when conn's node lacks a quorum and another node has a
+// quorum. The result has no connection if the client has stopped.
 func (c *Client) awaitReplacement(conn *connection, healthErr error) dialResult {
 	for isHealthy := healthErr == nil; conn.isOpen(); isHealthy = true {
 		if isHealthy {
@@ -62,8 +62,9 @@ func (c *Client) awaitReplacement(conn *connection, healthErr error) dialResult 
 	return c.reconnect(conn)
 }
 
-// awaitRecoveryOrFailover waits while conn's node drains or lacks a quorum. It returns a connection to a healthy node if moving there helps. It
-// returns none if conn's node has recovered, or conn has ended.
+// awaitRecoveryOrFailover waits while conn's node is draining or lacks a quorum. If the node lacks a quorum and another node is
+// healthy, the result is a connection to the healthy node. The result is empty if conn's node has recovered, or if conn has
+// ended.
 func (c *Client) awaitRecoveryOrFailover(conn *connection) dialResult {
 	var pause backoff
 	for attempt := 0; conn.isOpen(); attempt++ {
@@ -75,12 +76,14 @@ func (c *Client) awaitRecoveryOrFailover(conn *connection) dialResult {
 		switch {
 		case attempt > 0:
 		case isDraining:
-			// The node drains, or only this connection does because of its token. The close will say which.
+			// Either the whole node is draining, or only this connection is, because of its token. The close frame will say
+			// which.
 			c.options.Logger.Info("posthouse: the node will close this connection; finishing the work in progress", "node", conn.node.url)
 		default:
 			c.options.Logger.Warn("posthouse: the node has no quorum; looking for another", "node", conn.node.url)
 		}
-		// A draining node is waiting for this client's acknowledgements. Leaving now would make the running jobs run twice.
+		// Stay at a draining node, which is waiting for this client's acknowledgements. A failover would make the running jobs
+		// run twice.
 		if !isDraining {
 			r := dialAny(c.ctx, c.nodesAfter(conn.node), c.files.reread())
 			if r.conn != nil && r.err == nil {
@@ -93,8 +96,8 @@ func (c *Client) awaitRecoveryOrFailover(conn *connection) dialResult {
 	return dialResult{}
 }
 
-// reconnect tries all nodes until one takes a connection. It stops the client if the login is refused, because each further
-// attempt would be a failed login.
+// reconnect tries all nodes, with backoff, until a node accepts a connection. If the login is still refused after loginGrace,
+// reconnect stops the client, because each further attempt would count as a failed login.
 func (c *Client) reconnect(lost *connection) dialResult {
 	log := c.options.Logger
 	cause := errors.Unwrap(context.Cause(lost.ctx))
@@ -103,7 +106,8 @@ func (c *Client) reconnect(lost *connection) dialResult {
 	var logged, firstRefused time.Time
 	for {
 		r := dialAny(c.ctx, c.nodesAfter(lost.node), c.files.reread())
-		// A token stays stale for as long as its issuer is down, and the next one may be accepted.
+		// A refused token never stops the client. The token stays stale while its issuer is down, and the next token may be
+		// accepted.
 		isRefused := isLoginError(r.err) && c.options.Token == nil
 		if !isRefused {
 			firstRefused = time.Time{}
@@ -130,8 +134,8 @@ func (c *Client) reconnect(lost *connection) dialResult {
 	}
 }
 
-// loginGrace returns how long a refused login is tried again. A file may be half written, or be replaced shortly before or
-// after the cluster's user is changed.
+// loginGrace returns how long a refused login is retried. Credentials from files get a grace period, because a file may be half
+// written, or may be replaced shortly before or after the user is changed in the cluster.
 func (c *Client) loginGrace() time.Duration {
 	if c.options.PasswordFile != "" || c.options.CertFile != "" {
 		return c.options.Timeout
@@ -139,8 +143,8 @@ func (c *Client) loginGrace() time.Duration {
 	return 0
 }
 
-// nodesAfter returns all nodes, beginning with the one after n. n itself comes last: it may have restarted, or be a load
-// balancer in front of other nodes.
+// nodesAfter returns all nodes, beginning with the node after n. n itself comes last, and is included because it may have
+// restarted, or may be a load balancer in front of other nodes.
 func (c *Client) nodesAfter(n *node) []*node {
 	next := slices.Index(c.nodes, n) + 1
 	return slices.Concat(c.nodes[next:], c.nodes[:next])

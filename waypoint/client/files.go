@@ -10,8 +10,8 @@ import (
 	"strings"
 )
 
-// credentialFiles reads the files that the options name. A file that is missing or invalid keeps its last valid contents,
-// because it may be in the middle of being replaced. Only the goroutine that dials uses it.
+// credentialFiles reads the credential files that Options names. If a file is missing or invalid, the last valid contents stay in
+// use, because the file may be in the middle of a rotation. Only the goroutine that dials uses a credentialFiles.
 type credentialFiles struct {
 	options Options // with the files' contents in Password and TLS
 	wasRead bool
@@ -20,13 +20,13 @@ type credentialFiles struct {
 
 // read returns the options for a dial, and the errors of the files that could not be used.
 func (f *credentialFiles) read() (*Options, error) {
-	f.options.TLS = f.options.TLS.Clone() // an earlier dial may still use it
+	f.options.TLS = f.options.TLS.Clone() // an earlier dial may still be using the old tls.Config
 	err := errors.Join(f.readCA(), f.readCertificate(), f.readPassword())
 	f.wasRead = true
 	return new(f.options), err
 }
 
-// reread is read for a client that is running, and can only log an error.
+// reread is like read, but logs an error instead of returning it. A running client calls reread before reconnecting.
 func (f *credentialFiles) reread() *Options {
 	o, err := f.read()
 	if err != nil && err.Error() != f.logged {
@@ -36,7 +36,8 @@ func (f *credentialFiles) reread() *Options {
 	return o
 }
 
-// skips reports whether there is nothing to read at path. A second read of a pipe could block for ever.
+// skips reports whether path should not be read. A file that is not a regular file is read only once, because a second read of a
+// pipe could block forever.
 func (f *credentialFiles) skips(path string) bool {
 	if path == "" {
 		return true
@@ -84,7 +85,7 @@ func (f *credentialFiles) readPassword() error {
 	}
 	text, err := os.ReadFile(o.PasswordFile)
 	if err != nil {
-		// The path is omitted in case it is the password itself.
+		// Omit the path from the error, in case the caller has put the password itself into PasswordFile.
 		return fmt.Errorf("read Options.PasswordFile: %w", errors.Unwrap(err))
 	}
 	password := strings.TrimRight(string(text), "\r\n")

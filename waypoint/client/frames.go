@@ -15,30 +15,30 @@ import (
 // maxFrameSize is the size of the largest frame that the client receives, in bytes.
 const maxFrameSize = 64 << 10
 
-// frameReader sees each frame before go-amqp does, to make up for four things that go-amqp lacks:
+// frameReader inspects each incoming frame before go-amqp does, to work around four shortcomings of go-amqp:
 //
-//   - go-amqp closes the link, or panics, on some valid messages, such as one with a list as a map key. Any publisher could
-//     thus crash a consumer, again at each redelivery. So frameReader disguises each message as binary data, which
-//     [encodedMessage] recovers.
-//   - go-amqp does not count an aborted delivery (2.6.14), so each one would cost the link one credit for ever. frameReader
-//     completes the delivery with a marker instead.
-//   - go-amqp reports the end of a link only after the prefetched messages, and drops the error in the response to its own
-//     detach. frameReader reports each end at once, with its error.
-//   - go-amqp hides the numbers that identify a delivery, which [Delivery.Extend] needs. frameReader puts them in the tag.
+//   - go-amqp closes the link, or panics, on some valid messages, such as a message with a list as a map key. Any publisher could
+//     thus crash a consumer, and again at each redelivery. So frameReader wraps the payload of each transfer in a data section,
+//     which go-amqp does not decode. [encodedMessage] unwraps the message.
+//   - go-amqp does not count an aborted delivery (AMQP 2.6.14), so the link would permanently lose a credit. frameReader
+//     completes the delivery with abortedMarker instead.
+//   - go-amqp reports the end of a link only after the prefetched messages, and discards the error in the response to its own
+//     detach. frameReader reports the end and the error to frameHandler at once.
+//   - go-amqp hides the channel and the delivery-id, which [Delivery.Extend] needs. frameReader puts both into the delivery tag.
 type frameReader struct {
 	net.Conn
 	in      *bufio.Reader
 	handler frameHandler
 
-	links    map[uint16]string // the name of the link on each of the node's channels; a session has only one
-	channels map[uint16]uint16 // the client's channel for each of the node's
+	links    map[uint16]string // link names by the node's channel; each session has only one link
+	channels map[uint16]uint16 // maps the node's channel of a session to the client's channel
 	tag      []byte            // the current delivery's new tag
 	frame    []byte            // the current frame as it was received
 	output   []byte            // the current frame as it was rewritten
-	unread   []byte            // the end of frame or output
+	unread   []byte            // the part of frame or output that Read has not returned yet
 }
 
-// frameHandler learns of the frames that end a link or the connection. err is nil if the frame has no error.
+// frameHandler is notified of the frames that end a link or the connection. err is nil if the frame has no error.
 type frameHandler interface {
 	linkEnded(name string, err *amqp.Error)
 	nodeClosed(err *amqp.Error)
@@ -152,8 +152,8 @@ func (r *frameReader) wrapAsData(frame amqp.Frame) error {
 // abortedMarker is the value section that frameReader adds to an aborted delivery.
 const abortedMarker = "aborted"
 
-// encodedMessage returns the bytes of a message that go-amqp has received through a frameReader. ok is false if the
-// delivery was aborted; it then needs no outcome.
+// encodedMessage returns the bytes of a message that frameReader has wrapped. ok is false if the delivery was aborted, in which
+// case the delivery needs no outcome.
 func encodedMessage(wrapped *goamqp.Message) (encoded []byte, ok bool) {
 	if wrapped.Value == abortedMarker {
 		return nil, false
@@ -161,7 +161,7 @@ func encodedMessage(wrapped *goamqp.Message) (encoded []byte, ok bool) {
 	return joinSections(wrapped.Data), true
 }
 
-// joinSections returns the bytes of a message's data sections. The result may share memory with them.
+// joinSections concatenates a message's data sections. The result may share memory with sections.
 func joinSections(sections [][]byte) []byte {
 	if len(sections) == 1 {
 		return sections[0]

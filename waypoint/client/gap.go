@@ -10,67 +10,71 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 )
 
-// Gap reports messages that a subscriber will not get, most often because its backlog was at a limit.
+// Gap reports messages that a subscriber will not receive, most often because they were dropped at a retention limit.
 //
-// Gaps add up: the distinct messages that a consumer receives, plus the sum of Messages, equal what was accepted. A gap can be
-// reported a second time to another [Consumer], or in a queue or shared subscription, if its delivery was not acknowledged.
+// Gaps account for all messages: the number of distinct messages that a consumer receives, plus the sum of Messages over all
+// gaps, equals the number of accepted messages. If the delivery that carries a gap is not acknowledged, the gap can be reported
+// again to another [Consumer] or, in a queue or shared subscription, to any consumer.
 type Gap struct {
 	// Messages is the number of lost messages.
 	Messages uint64 `json:"messages"`
-	// UpperBound means that fewer may have been lost. For example, a purge also counts the messages that were being processed.
+	// UpperBound means that fewer than Messages may have been lost. For example, a purge also counts the messages that were being
+	// processed.
 	UpperBound bool `json:"upperBound,omitempty"`
-	// Total is the subscription's running total, including Messages. Without a durable subscription, it restarts at a reconnect.
+	// Total is the subscription's running total of lost messages, including Messages. Without a durable subscription, Total
+	// restarts when the client reconnects.
 	Total uint64 `json:"total"`
-	// Causes divides Messages by cause. Just after a failover, it can also count messages of an earlier gap.
+	// Causes breaks Messages down by cause. Just after a failover, the counts can include messages of an earlier gap.
 	Causes map[Cause]uint64 `json:"causes"`
-	// Ranges says which messages were lost, in the order in which they were dropped. Those of CausePartitioned are in none,
-	// and neither are direct messages.
+	// Ranges says which messages were lost, in the order in which they were dropped. The ranges do not cover direct messages, or
+	// messages with CausePartitioned.
 	Ranges []GapRange `json:"ranges,omitempty"`
 
-	// PartitionedUnknown is the number of partitioned nodes at which further messages may have bypassed the subscription.
+	// PartitionedUnknown is the number of partitioned nodes that have not yet reported how many messages bypassed the
+	// subscription. If it is not 0, further messages may be missing.
 	PartitionedUnknown uint64 `json:"partitionedUnknown,omitempty"`
 	// UnknownCause, if not empty, is why an unknown number of further messages may be missing. Messages can then be 0.
 	UnknownCause Cause `json:"unknownCause,omitempty"`
 }
 
-// GapRange locates some of the messages of a [Gap]. Not every number in it is that of a lost message: sequence numbers are not
-// consecutive, and a node merges ranges when it has more than 16.
+// GapRange locates some of the messages of a [Gap]. Not every number in the range belongs to a lost message, because sequence
+// numbers are not consecutive, and because a node merges ranges if a gap has more than 16.
 type GapRange struct {
 	// From and Through are inclusive bounds on the messages' [Delivery.Sequence]. For CauseUpstream, CauseFarUpstream and
-	// CauseReplaced they say only where the loss became known.
+	// CauseReplaced, the bounds only mark the position at which the loss became known.
 	From    uint64 `json:"from"`
 	Through uint64 `json:"through"`
-	// Messages is the number of lost messages.
+	// Messages is the number of lost messages in the range.
 	Messages uint64 `json:"messages"`
-	// Cause is the most frequent cause among them.
+	// Cause is the most frequent cause in the range.
 	Cause Cause `json:"cause"`
 }
 
 // Cause is why messages were lost. Later versions of Posthouse may add causes.
 type Cause string
 
-// The causes of a gap.
+// The causes of a gap. The first four mean that the message was dropped because of the field of [Limits] with the same name.
 const (
 	CauseMaxMessages   Cause = "max-messages"
 	CauseMaxBytes      Cause = "max-bytes"
 	CauseMaxAge        Cause = "max-age"
 	CauseMaxDeliveries Cause = "max-deliveries"
-	CauseExpired       Cause = "expired"         // the message's own TTL has ended
-	CauseDisk          Cause = "disk"            // the backlog was among the largest while the disks were short
-	CauseLimitInFlight Cause = "limit-in-flight" // it exceeded a limit after it was delivered, so it may have been processed
-	CauseSuspended     Cause = "suspended"       // it was published while the subscription was suspended
-	CauseOperator      Cause = "operator"        // it was skipped or purged
-	CauseSeek          Cause = "seek"            // a seek moved the subscription past it
-	CauseRequeued      Cause = "requeued"        // it was a dead letter, and went back to its subscription
-	CausePartitioned   Cause = "partitioned"     // it was published at a partitioned node that did not know the subscription
+	CauseExpired       Cause = "expired"         // the message's own TTL has expired
+	CauseDisk          Cause = "disk"            // the backlog was among the largest while disk space was low
+	CauseLimitInFlight Cause = "limit-in-flight" // dropped at a limit while in flight, so it may have been processed
+	CauseSuspended     Cause = "suspended"       // published while the subscription was suspended
+	CauseOperator      Cause = "operator"        // skipped or purged by an operator
+	CauseSeek          Cause = "seek"            // a seek moved the subscription past the message
+	CauseRequeued      Cause = "requeued"        // a dead letter was moved back to its original subscription
+	CausePartitioned   Cause = "partitioned"     // published at a partitioned node that did not know the subscription
 	CauseRecovered     Cause = "recovered"       // the cluster was recovered from one node
 	CauseRestored      Cause = "restored"        // the cluster was restored from a backup
-	CauseUpstream      Cause = "upstream"        // a cluster that forwards to this one dropped it; the count is an upper bound
-	CauseFarUpstream   Cause = "far-upstream"    // the same, at a cluster that forwards to that one
-	CauseReplaced      Cause = "replaced"        // it was in a subscription that this one replaced; the count is an upper bound
-	CauseDisconnected  Cause = "disconnected"    // it was published while a consumer without a durable subscription reconnected
-	CauseRemoved       Cause = "removed"         // the durable subscription was removed, or expired, while its consumer reconnected
-	CauseWindow        Cause = "window"          // the buffer of a consumer without a durable subscription was full
+	CauseUpstream      Cause = "upstream"        // dropped by a cluster that forwards to this cluster; an upper bound
+	CauseFarUpstream   Cause = "far-upstream"    // like CauseUpstream, but one forwarding cluster further away
+	CauseReplaced      Cause = "replaced"        // was in a subscription that this subscription replaced; an upper bound
+	CauseDisconnected  Cause = "disconnected"    // published while a non-durable consumer was reconnecting
+	CauseRemoved       Cause = "removed"         // the subscription was removed or expired while the consumer reconnected
+	CauseWindow        Cause = "window"          // the buffer of a non-durable consumer was full
 )
 
 // String describes the gap, as in "42 messages lost (2 expired, 40 max-age)".
@@ -96,7 +100,7 @@ func (g Gap) String() string {
 	return strings.Join(parts, ", and ")
 }
 
-// Reasons lists the causes: "2 expired, 40 max-age", or "max-age" if there is only one.
+// Reasons lists the causes, as in "2 expired, 40 max-age". A single cause is listed without a count, as in "max-age".
 func (g Gap) Reasons() string {
 	var reasons []string
 	for _, cause := range slices.Sorted(maps.Keys(g.Causes)) {
@@ -149,14 +153,18 @@ func gapRangeOf(value any) GapRange {
 	}
 }
 
-// gapFilter makes a consumer's gaps add up across its links. The application does not see a failover, so it could not tell
-// that a new link repeats the drops whose acknowledgement was lost.
+// gapFilter removes repeated gap reports, so that a consumer's gaps still add up after a failover. A new link reports drops again
+// if their acknowledgement was lost. The application does not see the failover, and so could not recognize the repetition.
+//
+// The filter compares running totals. For example, the old link's last gap had Total 100, and the new link's first gap has
+// Messages 30 and Total 110. Only 10 of these drops are new, so the application gets a gap with Messages 10.
 type gapFilter struct {
-	// allowsRepeats turns off the removal of repeats. Below the total that this consumer has seen, there can be drops that were
-	// reported only to another consumer, which has crashed. And each link of a replay has a total of its own.
+	// allowsRepeats turns off the removal of repeats, because totals cannot identify a repeat in two cases. With competing
+	// consumers, the total that this consumer has seen can include drops that were reported only to another consumer, which has
+	// since crashed. In a replay, each link has its own total.
 	allowsRepeats bool
 
-	total         uint64 // of the latest gap
+	total         uint64 // Gap.Total of the latest gap
 	mayRepeat     bool   // the current link is not the first, and has not reported a gap
 	wasUnattached bool   // the current link is not the first, and has not delivered a message
 }
@@ -175,10 +183,10 @@ func (f *gapFilter) filter(d *Delivery) *Gap {
 	}
 	f.wasUnattached = false
 	if g == nil || isDirect {
-		// Without a durable subscription, each link counts from zero and repeats nothing.
+		// Without a durable subscription, each link counts from zero, so there are no repeats to remove.
 		return g
 	}
-	// A total that has gone down belongs to counters that have restarted, for example after a seek.
+	// A lower total means that the counters have restarted, for example after a seek, so the whole gap is new.
 	if f.mayRepeat && g.Total >= f.total {
 		g.keepLast(g.Total - f.total)
 	}
@@ -190,7 +198,8 @@ func (f *gapFilter) filter(d *Delivery) *Gap {
 	return g
 }
 
-// restart is filter for the first delivery of a subscription that was created again. The old backlog is lost, with its counters.
+// restart is used instead of filter for the first delivery of a subscription that was created again. The old backlog and its
+// counters are lost, so the gap reports an unknown loss with CauseRemoved.
 func (f *gapFilter) restart(d *Delivery) *Gap {
 	f.total = 0
 	g := cmp.Or(f.filter(d), new(Gap))
@@ -198,7 +207,8 @@ func (f *gapFilter) restart(d *Delivery) *Gap {
 	return g
 }
 
-// keepLast reduces the gap to at most n messages. With several causes, it cannot know which of them the others had.
+// keepLast reduces the gap to at most the last n messages. The causes of the removed messages are unknown, so the count of each
+// cause is only capped at n.
 func (g *Gap) keepLast(n uint64) {
 	g.Messages = min(g.Messages, n)
 	for cause, count := range g.Causes {
@@ -208,7 +218,7 @@ func (g *Gap) keepLast(n uint64) {
 		clear(g.Causes)
 		g.UpperBound = false
 	}
-	// A range that is partly kept has the same bounds, since it does not say how its messages are spread.
+	// A range that is partly kept retains its bounds, because the positions of the messages within the range are unknown.
 	first := len(g.Ranges)
 	for first > 0 && n > 0 {
 		first--
@@ -219,7 +229,7 @@ func (g *Gap) keepLast(n uint64) {
 	g.Ranges = g.Ranges[first:]
 }
 
-// joinGaps returns one gap with the losses of both. Either may be nil.
+// joinGaps merges two gaps. Either gap may be nil.
 func joinGaps(earlier, later *Gap) *Gap {
 	if earlier == nil || later == nil {
 		return cmp.Or(earlier, later)

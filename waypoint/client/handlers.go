@@ -10,29 +10,31 @@ import (
 	"time"
 )
 
-// Consume subscribes, and calls handler for each delivery: one at a time, or as many as [Subscription.Concurrency].
+// Consume subscribes, and calls handler for each delivery. It runs one handler at a time, or up to [Subscription.Concurrency]
+// handlers.
 //
-// If handler returns nil, the delivery is acknowledged. If it returns an error or panics, that is logged and the
-// delivery is retried. After [Limits.MaxDeliveries] failures, the dead letter has the last error. A handler can also
-// settle the delivery itself, for example with [Delivery.Reject].
+// If handler returns nil, the delivery is acknowledged. If handler returns an error or panics, the failure is logged and the
+// delivery is retried. After [Limits.MaxDeliveries] failures, the message is dropped or becomes a dead letter, which records the
+// last error. A handler can also settle the delivery itself, for example with [Delivery.Reject].
 //
-// When ctx ends or [Subscription.StopAfter] is reached, Consume lets the running handlers finish, closes the consumer,
-// and returns the result of [Consumer.Close]. Otherwise it returns only if it cannot subscribe, or after a permanent
-// error. No handler runs after it has returned.
+// When ctx ends or [Subscription.StopAfter] is reached, Consume waits for the running handlers, closes the consumer, and returns
+// the result of [Consumer.Close]. Otherwise Consume returns only if subscribing fails, or after a permanent error. No handler
+// runs after Consume has returned.
 //
-// A handler that publishes or replies should use [context.WithoutCancel] of ctx, so that it can finish after ctx has ended.
+// A handler that publishes or replies should use [context.WithoutCancel] of ctx, in order to be able to finish after ctx has
+// ended.
 func (c *Client) Consume(ctx context.Context, s Subscription, handler func(*Delivery) error) error {
 	if handler == nil {
 		return errors.New("the handler is nil; pass a function, or use Subscribe and Receive")
 	}
-	// Consume is meant to run for ever, so it waits out an outage at its start like any later one.
+	// Consume is meant to run forever, so it waits for the end of an outage even before the first attach.
 	consumer, err := c.Subscribe(ctx, s)
 	for errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil {
 		c.options.Logger.Warn("posthouse: cannot subscribe yet; still trying", "error", err)
 		consumer, err = c.Subscribe(ctx, s)
 	}
 	if errors.Is(err, context.Canceled) {
-		return nil // a request to stop is no error, however early it comes
+		return nil // cancellation is a normal way to stop, even before the consumer has attached
 	}
 	if err != nil {
 		return err
@@ -45,34 +47,40 @@ func (c *Client) Consume(ctx context.Context, s Subscription, handler func(*Deli
 	return err
 }
 
-// slowHandler is the running time beyond which fetching ahead costs idle consumers more than it saves this one.
+// slowHandler is the running time at which a handler counts as slow. With slow handlers, prefetching withholds work from idle
+// consumers, which costs more time than this consumer saves.
 const slowHandler = time.Second
 
-// handlerPool runs the handlers of one call of Consume, each in a goroutine of its own.
+// handlerPool runs the handlers of one call of Consume, each in its own goroutine.
 //
-// The cluster sends a consumer several messages of a group at once, so the pool has to keep their order. A delivery
-// whose group has a running handler is queued, and later takes that handler's place. Other groups pass it meanwhile.
-// The pool bounds only the queued direct messages. Stored ones are bounded by max-in-flight, and a lower bound would let
-// one hung handler stop all groups.
+// The cluster sends a consumer several messages of a message group at once, so the pool must preserve their order. If a
+// delivery's group already has a running handler, the delivery is queued, and starts when that handler ends. Other groups can
+// overtake in the meantime. For example, if A1, A2 and B1 arrive with a Concurrency of 2, then A1 and B1 run at once, and A2
+// starts when A1 ends.
+//
+// The pool limits only the number of queued direct messages. max-in-flight already limits the stored messages, and a lower limit
+// would let one hung handler block all groups.
 type handlerPool struct {
 	consumer *Consumer
 	handler  func(*Delivery) error
 	handlers sync.WaitGroup
 
-	mu                sync.Mutex
-	finished          sync.Cond                // signals that a handler has ended
-	running           int                      // handlers
-	groups            map[groupKey][]*Delivery // the queued deliveries of each group that has a running handler
-	queued            int                      // the direct messages in all groups
-	fastHandlerStreak int                      // the handlers that have ended since the last slow one, up to the prefetch
-	gap               *Gap                     // of released deliveries, for the next handler: the consumer reports a gap only once
+	mu       sync.Mutex
+	finished sync.Cond                // signals that a handler has ended
+	running  int                      // the number of running handlers
+	groups   map[groupKey][]*Delivery // the queued deliveries of each group that has a running handler
+	queued   int                      // the number of direct messages in groups
+	// fastHandlerStreak counts the handlers that have ended since the last slow handler, up to defaultSharedPrefetch.
+	fastHandlerStreak int
+	// gap holds the gaps of released deliveries for the next handler, because the Consumer reports each gap only once.
+	gap *Gap
 }
 
-// groupKey identifies the deliveries that must not run at the same time. The zero value means none.
+// groupKey identifies deliveries that must not run at the same time. A delivery with the zero groupKey is not restricted.
 type groupKey struct {
 	name string
-	// A stored message without a group forms one with its own copies. Otherwise a hung job would take a further handler at each
-	// ack timeout.
+	// sequence is set for a stored message without a group, so that the message and its redeliveries run one at a time. Otherwise
+	// a hung job would occupy another handler after each ack timeout.
 	sequence uint64
 }
 
@@ -89,7 +97,7 @@ func newHandlerPool(consumer *Consumer, handler func(*Delivery) error) *handlerP
 	return p
 }
 
-// run handles deliveries until receiving fails. It returns that error when all handlers have ended.
+// run handles deliveries until receiving fails. It then waits for all handlers, and returns the error.
 func (p *handlerPool) run(ctx context.Context) error {
 	defer p.handlers.Wait()
 	for {
@@ -114,13 +122,14 @@ func (p *handlerPool) awaitRoom() (prefetch int) {
 	}
 	idle := maxRunning - p.running
 	if s.hasOtherConsumers() && s.Prefetch == 0 {
-		// Otherwise the first worker to start would take ten slow jobs, while the others had none.
+		// Raise the prefetch only while handlers are fast. Otherwise the first consumer to start would take ten slow jobs, while
+		// the other consumers stayed idle.
 		return max(idle, p.fastHandlerStreak)
 	}
 	return max(idle, s.prefetch())
 }
 
-// add starts a handler for d, or queues it behind its group.
+// add starts a handler for d, or queues d if its group already has a running handler.
 func (p *handlerPool) add(ctx context.Context, d *Delivery) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -153,10 +162,11 @@ func (p *handlerPool) startLocked(ctx context.Context, d *Delivery) {
 	})
 }
 
-// extendQueued keeps the deliveries that wait behind a running handler from timing out, until ended is closed. Otherwise a hung
-// handler would take its whole group to max-deliveries unseen. Further copies of its own message do time out.
+// extendQueued extends the ack timeout of the deliveries that are queued behind a running handler, until ended is closed.
+// Otherwise a hung handler would make the whole group reach max-deliveries without being processed. Redeliveries of the running
+// message are not extended, and do time out.
 func (p *handlerPool) extendQueued(group groupKey, runningSequence uint64, ended <-chan struct{}) {
-	ticks := time.Tick(p.consumer.Limits().AckTimeout / 3) // nil without a timeout
+	ticks := time.Tick(p.consumer.Limits().AckTimeout / 3) // nil if there is no ack timeout
 	for {
 		select {
 		case <-ended:
@@ -167,7 +177,7 @@ func (p *handlerPool) extendQueued(group groupKey, runningSequence uint64, ended
 		queue := slices.Clone(p.groups[group])
 		p.mu.Unlock()
 		for _, d := range queue {
-			// The node times only the oldest delivery of the present link.
+			// One successful Extend is enough, because the node times only the oldest delivery of the current link.
 			if d.Sequence != runningSequence && d.Extend() == nil {
 				break
 			}
@@ -175,7 +185,7 @@ func (p *handlerPool) extendQueued(group groupKey, runningSequence uint64, ended
 	}
 }
 
-// finish records the end of a handler, and starts the next delivery of its group.
+// finish records the end of a handler, and starts the next delivery of the handler's group.
 func (p *handlerPool) finish(ctx context.Context, group groupKey, started time.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -195,13 +205,13 @@ func (p *handlerPool) finish(ctx context.Context, group groupKey, started time.T
 			return
 		}
 		p.gap = joinGaps(p.gap, queue[0].Gap)
-		_ = queue[0].Release() // if that fails, the link has ended, which releases it too
+		_ = queue[0].Release() // this fails only if the link has ended, which also releases the message
 	}
 	delete(p.groups, group)
 }
 
-// handle runs the handler and settles its delivery. Errors of settling need no action: either the handler has settled the
-// delivery itself, or the link has ended and the message comes again.
+// handle runs the handler and settles d. Errors from settling are ignored: either the handler has already settled d, or the link
+// has ended and the message is redelivered.
 func (p *handlerPool) handle(d *Delivery) {
 	err := errHandlerExited
 	defer func() {
@@ -222,15 +232,15 @@ func (p *handlerPool) handle(d *Delivery) {
 
 var errHandlerExited = errors.New("the handler called runtime.Goexit")
 
-// fail reports a handler's error to the cluster and to the log. The log never promises a retry, because an operator may
-// have lowered the limit since the link attached.
+// fail reports a handler's error to the cluster and to the log. The log line never promises a retry, because an operator may have
+// lowered max-deliveries since the link attached.
 func (p *handlerPool) fail(d *Delivery, err error) {
 	log := p.consumer.client.options.Logger.With("address", d.Address, "id", d.ID, "attempt", d.Attempt, "error", err)
 	isReported := d.fail(err) == nil
 	limit := p.consumer.Limits().MaxDeliveries
 	isLast := limit > 0 && int64(d.Attempt) >= limit
 	if isReported && isLast {
-		// A delivery does not say how many of its attempts count toward the limit.
+		// Attempt also counts interrupted deliveries, so the client cannot be sure that the limit has been reached.
 		log.Error("posthouse: the handler failed on the last attempt; the message is dead-lettered or dropped, "+
 			"unless an earlier attempt was only interrupted", "max-deliveries", limit)
 		return

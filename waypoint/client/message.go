@@ -21,42 +21,45 @@ import (
 
 // Message is the content of a message. All fields are optional.
 type Message struct {
-	// Body is sent as one data section. In a received message it holds the data sections, or a string or binary value. Other
-	// AMQP values, such as a Python dict, are converted to JSON.
+	// Body is the payload, which is sent as one AMQP data section. In a received message, Body holds the concatenated data
+	// sections, or the bytes of a string or binary value. Other AMQP values, such as a Python dict, are converted to JSON.
 	Body []byte
-	// Properties are the application properties, which selectors can test. The values are strings, booleans, numbers, times
-	// or byte slices. A publish copies the map, but a slice in it must not change until the publish has its outcome.
-	// A subscription or queue with last-value keeps only the newest message for each value of "last_value_key".
+	// Properties are the application properties, which selectors can test. The values are strings, booleans, numbers, times or
+	// byte slices. A publish copies the map but not the slices, so do not change a slice until the message has its outcome.
+	//
+	// A subscription or queue with [Limits.LastValue] keeps only the newest message for each value of the property
+	// "last_value_key".
 	Properties map[string]any
 
-	// ID identifies the message. The default is unique. Within the deduplication window, an address stores only the first
-	// message with a given ID and [Options.Name], and accepts later ones without storing them. So set an ID only to make a
-	// repeated publish harmless, and never give one to different messages.
+	// ID identifies the message. The default is a unique ID. Within the deduplication window, an address stores only the first
+	// message with a given ID and [Options.Name], and accepts later such messages without storing them. So set an ID only to make
+	// a retried publish idempotent, and never give the same ID to different messages.
 	ID string
-	// Subject summarizes the message, for the application.
+	// Subject is a summary of the message, for use by the application.
 	Subject string
 	// ContentType is the MIME type of Body, such as "application/json".
 	ContentType string
-	// Group names a message group. A queue or shared subscription gives a group's messages to one consumer, in order.
+	// Group names a message group. A queue or shared subscription delivers all messages of a group to one consumer, in order.
 	Group string
-	// Priority is from 0 to 9, as in new(9). nil means the default of 4, also in a received message. Higher priorities go first
-	// in a queue or shared subscription with [Limits.PriorityDelivery].
+	// Priority ranges from 0 to 9; write new(9), for example. nil means the default of 4, also in a received message. A queue or
+	// shared subscription with [Limits.PriorityDelivery] delivers higher priorities first.
 	Priority *int
-	// ReplyTo is the address for replies, and CorrelationID ties a reply to its request. [Client.Request] and
-	// [Delivery.Reply] set them.
+	// ReplyTo is the address for replies, and CorrelationID matches a reply to its request. [Client.Request] and [Delivery.Reply]
+	// set these fields.
 	ReplyTo       string
 	CorrelationID string
 
-	// TTL is how long a stored message may wait before it expires, from 1 ms to 49 days. 0 means no expiry.
+	// TTL is the time to live of a stored message, from 1 ms to 49 days. 0 means no expiry.
 	TTL time.Duration
-	// Delay is how long the message waits before it can be delivered. It is not set in a received message.
+	// Delay postpones the delivery of the message. It is not set in a received message.
 	Delay time.Duration
 
-	// Base, if set, supplies the parts of an AMQP message that have no field here, such as its annotations. The
-	// fields above override it. Its contents must not change until the publish has its outcome. Its message-id acts like ID.
+	// Base, if set, supplies the parts of an AMQP message that have no field here, such as annotations. The fields above override
+	// Base, and a message-id in Base acts like ID. Do not change the contents of Base until the message has its outcome.
 	Base *goamqp.Message
-	// Verbatim, if set, is a whole encoded AMQP message, which a [Publisher] sends unchanged instead of the fields above. It needs
-	// a message-id, unless [PublisherOptions.NoDeduplication] is set. The bytes must not change until the publish has its outcome.
+	// Verbatim, if set, is a complete encoded AMQP message, which a [Publisher] sends unchanged instead of the fields above. The
+	// encoded message needs a message-id, unless [PublisherOptions.NoDeduplication] is set. Do not change the bytes until the
+	// message has its outcome.
 	Verbatim []byte
 }
 
@@ -64,17 +67,17 @@ const (
 	annotationDelay = "x-opt-delivery-delay"
 	defaultPriority = 4 // AMQP 3.2.1; go-amqp would send 0
 	maxPriority     = 9
-	// maxAMQPDuration is the longest duration that AMQP can express (2.8.6).
+	// maxAMQPDuration is the longest duration that AMQP can express (AMQP 2.8.6), about 49 days.
 	maxAMQPDuration = math.MaxUint32 * time.Millisecond
 )
 
-// outgoing is a message in go-amqp's form. One allocation holds it and the sections that it points to.
+// outgoing is a message in go-amqp's form. The header and properties sections are part of the struct, to save allocations.
 type outgoing struct {
 	goamqp.Message
 	header     goamqp.MessageHeader
 	properties goamqp.MessageProperties
-	// body is the copy of Message.Body, or nil if the body belongs to Message.Base. It is pooled, because a new buffer for
-	// each message lowers the rate by about 5% at 16 KiB.
+	// body is the copy of Message.Body, or nil if the body belongs to Message.Base. The buffer is pooled, because allocating a
+	// buffer for each message lowers the throughput by about 5% at 16 KiB.
 	body []byte
 	// verbatimBytes is the size of a message that is sent from Message.Verbatim, and otherwise 0.
 	verbatimBytes int
@@ -83,8 +86,8 @@ type outgoing struct {
 // recycle returns the body to the pool. Nothing may use the message afterwards.
 func (o *outgoing) recycle() { pool.Put(o.body) }
 
-// toAMQP returns the message in go-amqp's form. It copies the body and the map of properties, so that the caller can reuse them
-// while the message waits for its outcome.
+// toAMQP returns the message in go-amqp's form. It copies Body and the Properties map, so that the caller can reuse both while
+// the message is in flight.
 func (m *Message) toAMQP(ids *messageIDs) (*outgoing, error) {
 	if err := m.validate(); err != nil {
 		return nil, err
@@ -95,7 +98,7 @@ func (m *Message) toAMQP(ids *messageIDs) (*outgoing, error) {
 	out := &outgoing{header: goamqp.MessageHeader{Durable: true, Priority: defaultPriority}}
 	if m.Base != nil {
 		out.Message = *m.Base
-		out.DeliveryTag = nil // that of a received message could collide with the link's own
+		out.DeliveryTag = nil // the tag of a received message could collide with the sending link's tags
 		out.header = *cmp.Or(m.Base.Header, &out.header)
 		out.properties = *cmp.Or(m.Base.Properties, &out.properties)
 	}
@@ -147,7 +150,7 @@ func (m *Message) setProperties(p *goamqp.MessageProperties, ids *messageIDs) {
 	}
 }
 
-// fromAMQP returns the content of a received message, with which it shares memory.
+// fromAMQP returns the content of a received message. The result shares memory with raw.
 func fromAMQP(raw *goamqp.Message) Message {
 	m := Message{Body: bodyOf(raw), Properties: raw.ApplicationProperties}
 	if raw.Header != nil {
@@ -173,7 +176,7 @@ func textOf(s *string) string {
 	return *s
 }
 
-// idText returns a message-id or correlation-id (3.2.4) as text.
+// idText returns a message-id or correlation-id (AMQP 3.2.4) as text.
 func idText(id any) string {
 	switch id := id.(type) {
 	case nil:
@@ -202,13 +205,13 @@ func bodyOf(raw *goamqp.Message) []byte {
 	if text, err := json.Marshal(value); err == nil {
 		return text
 	}
-	return fmt.Append(nil, value) // for example, a map with other keys than strings
+	return fmt.Append(nil, value) // JSON cannot express the value, such as a map whose keys are not strings
 }
 
 // Decode decodes a message (AMQP 3.2), such as [Delivery.Encoded]. Unlike go-amqp, it never panics.
 //
-// go-amqp cannot represent some valid messages, such as one with a list as a map key. Decode then returns the reason, and a
-// message with those parts that it can decode, and with Posthouse's annotations. The message is never nil.
+// go-amqp cannot represent some valid messages, such as a message with a list as a map key. Decode then returns both an error and
+// a partial message, which has the decodable sections and Posthouse's own annotations. The returned message is never nil.
 func Decode(encoded []byte) (*goamqp.Message, error) {
 	m, err := unmarshal(encoded)
 	if err == nil {
@@ -216,9 +219,9 @@ func Decode(encoded []byte) (*goamqp.Message, error) {
 	}
 	var sections amqp.Sections
 	if sections.Scan(encoded) != nil {
-		_, _ = sections.ScanHead(encoded) // after a further error there are no sections
+		_, _ = sections.ScanHead(encoded) // if this fails too, sections is empty
 	}
-	// A publisher's annotations may be what go-amqp fails on, so the node's are taken apart from them.
+	// go-amqp may have failed on the publisher's annotations, so decode the node's annotations separately.
 	var head amqp.Message
 	for entries := sections.Map(amqp.SectionMessageAnnotations); entries.Next(); {
 		if key, _ := entries.Key().Text(); bytes.HasPrefix(key, []byte(amqp.ReservedPrefix)) {
@@ -238,8 +241,8 @@ func Decode(encoded []byte) (*goamqp.Message, error) {
 	return m, err
 }
 
-// decodeShared is like Decode, but takes the data sections straight from encoded, with which they then share memory. Letting
-// go-amqp decode and copy them lowers a consumer's rate by about 7% at 16 KiB.
+// decodeShared is like Decode, but the data sections of the result point into encoded. Letting go-amqp decode and copy the
+// sections lowers a consumer's throughput by about 7% at 16 KiB.
 func decodeShared(encoded []byte) (*goamqp.Message, error) {
 	var sections amqp.Sections
 	endsWithData := sections.Scan(encoded) == nil && sections.BodyKind() == amqp.BodyData && !sections.Has(amqp.SectionFooter)
@@ -265,7 +268,7 @@ func unmarshal(encoded []byte) (m *goamqp.Message, err error) {
 		}
 	}()
 	m = new(goamqp.Message)
-	// A large message can be nested deeply enough to overflow go-amqp's stack, from which there is no recovery.
+	// A large message can be nested deeply enough to overflow the stack in go-amqp, and recover cannot catch a stack overflow.
 	if len(encoded) > maxFrameSize {
 		if err := amqp.CheckMessage(encoded, true); err != nil {
 			return m, err
@@ -274,14 +277,14 @@ func unmarshal(encoded []byte) (m *goamqp.Message, err error) {
 	return m, m.UnmarshalBinary(encoded)
 }
 
-// messageIDs makes IDs that are unique among all clients.
+// messageIDs generates message IDs that are unique among all clients: a random prefix, followed by a counter.
 type messageIDs struct {
 	prefix string
 	last   atomic.Uint64
 }
 
 func (ids *messageIDs) init() {
-	const randomChars = 16 // 80 bits; each stored message carries them
+	const randomChars = 16 // 80 bits; kept short because every stored message carries the prefix
 	ids.prefix = rand.Text()[:randomChars] + "-"
 }
 

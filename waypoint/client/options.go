@@ -16,54 +16,57 @@ import (
 
 // Options configures a [Client]. The zero value connects without a login.
 //
-// The client reads the files again whenever it reconnects, so they can be replaced while it runs. If one is missing or
-// invalid then, it uses the earlier contents.
+// The client rereads PasswordFile, CAFile, CertFile and KeyFile whenever it reconnects, so you can rotate these files while the
+// program runs. If a file is missing or invalid at that time, the client uses the file's earlier contents.
 type Options struct {
-	// User and Password log in, with SCRAM if the node offers it. A user in a URL takes precedence.
+	// User and Password are the credentials for the login, which uses SCRAM if the node offers it. A user in a URL takes
+	// precedence.
 	User     string
 	Password string
 	// PasswordFile is a file whose only line is the password. It is an alternative to Password.
 	PasswordFile string
-	// Token returns a JWT from one of the cluster's issuers, which logs in instead of a password; see [TokenFile]. It needs
-	// amqps:// URLs, and a User only if the token matches several. The client calls it before each attempt to connect, never
-	// concurrently. It must return when its context ends.
+	// Token returns a JWT to log in with, instead of a password; see [TokenFile]. The JWT must come from one of the cluster's
+	// issuers, and the URLs must be amqps://. Set User only if the token matches several users. The client calls Token before
+	// each attempt to connect, and never concurrently. Token must return when its context ends.
 	Token func(context.Context) (string, error)
 
 	// CAFile is a PEM file of the CAs to trust for amqps:// URLs, such as the ca.crt of `posthouse cluster init`. The
 	// default is the system's CAs.
 	CAFile string
-	// CertFile and KeyFile are PEM files of a client certificate and its key. If there is no user, the certificate logs in.
+	// CertFile and KeyFile are PEM files of a client certificate and its key. If no user is set, the client logs in with the
+	// certificate.
 	CertFile string
 	KeyFile  string
-	// TLS configures amqps:// connections further. A certificate in it acts like CertFile.
+	// TLS has further settings for amqps:// connections. A client certificate in TLS acts like CertFile.
 	TLS *tls.Config
 
-	// KeepURLOrder tries the nodes in the order of their URLs, for example to begin with a near one. By default the order is
-	// random, which spreads clients over the nodes.
+	// KeepURLOrder makes the client try the nodes in the order of the URLs, for example to begin with a nearby node. By default
+	// the order is random, which spreads clients over the nodes.
 	KeepURLOrder bool
 
-	// Name identifies the application in `posthouse connection ls`. It is also the producer name under which message IDs
-	// are deduplicated. The default is random, so set it if IDs must be recognized after a restart of the application.
+	// Name identifies the application in `posthouse connection ls`. It is also the producer name under which message IDs are
+	// deduplicated. The default is random, so set Name if duplicates must be recognized after a restart of the application.
 	Name string
 
-	// Timeout bounds an operation whose context has no deadline, such as a publish while no node is reachable. Receiving
-	// has no bound. The default is 30 seconds. Keep it below the deduplication window, which is 10 minutes by default.
+	// Timeout bounds an operation whose context has no deadline, such as a publish while no node is reachable. It does not apply
+	// to receiving. The default is 30 seconds. Keep Timeout below the deduplication window (10 minutes by default), or a resent
+	// message may be stored twice.
 	Timeout time.Duration
-	// IdleTimeout is how long a node may be silent before the client leaves it. A healthy node sends heartbeats. The
-	// default is 5 seconds, and the minimum 1 second.
+	// IdleTimeout is how long a node may be silent before the client fails over. A healthy node sends heartbeats, even without
+	// messages. The default is 5 seconds, and the minimum is 1 second.
 	IdleTimeout time.Duration
 
 	// Logger records failovers, limits that were not granted, and the errors of handlers. The default is slog.Default().
 	Logger *slog.Logger
-	// WrapConn, if set, is called with each new connection, and returns the one to use. It sees the bytes inside TLS,
-	// including the login. It may be called concurrently.
+	// WrapConn, if set, is called with each new connection, and returns the connection to use. The wrapper sees the unencrypted
+	// bytes, including the login. WrapConn may be called concurrently.
 	WrapConn func(net.Conn) net.Conn
 }
 
 const (
 	defaultTimeout     = 30 * time.Second
 	defaultIdleTimeout = 5 * time.Second
-	minIdleTimeout     = time.Second // nodes ration faster heartbeats
+	minIdleTimeout     = time.Second // nodes rate-limit faster heartbeats
 )
 
 // withDefaults validates the options, and returns a copy in which defaults are filled in.
@@ -113,10 +116,10 @@ type node struct {
 	host    string
 	address string // host and port
 	useTLS  bool
-	login   *url.Userinfo // nil unless the URL has one
+	login   *url.Userinfo // nil unless the URL contains a user
 }
 
-// parseNodes parses a comma-separated list of URLs. Its errors do not repeat a URL that may contain a password.
+// parseNodes parses a comma-separated list of URLs. Errors never quote a URL that may contain a password.
 func parseNodes(urls string, o *Options) ([]*node, error) {
 	if strings.TrimSpace(urls) == "" {
 		return nil, errors.New("no URL was given; pass one such as amqp://127.0.0.1:5672")
@@ -136,7 +139,7 @@ func parseNodes(urls string, o *Options) ([]*node, error) {
 	return nodes, nil
 }
 
-// parseNode parses one URL. Its error is a predicate, to follow the URL's name.
+// parseNode parses one URL. The error text has no subject, because parseNodes prepends the URL or its number.
 func parseNode(text string, o *Options) (*node, error) {
 	defaultPorts := map[string]string{"amqp": "5672", "amqps": "5671"}
 	u, err := url.Parse(text)
@@ -165,7 +168,7 @@ func parseNode(text string, o *Options) (*node, error) {
 	return n, nil
 }
 
-// isExposed reports whether other machines could read the connection to n.
+// isExposed reports whether other machines could eavesdrop on the connection to n.
 func (n *node) isExposed() bool {
 	isLoopback := n.host == "localhost" || net.ParseIP(n.host).IsLoopback()
 	return !n.useTLS && !isLoopback

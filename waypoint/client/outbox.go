@@ -13,27 +13,27 @@ import (
 	"golang.org/x/sync/semaphore"
 )
 
-// Receipt is the future outcome of a message of [Publisher.PublishAsync]. It is safe for concurrent use.
+// Receipt is a future for the outcome of a message that was passed to [Publisher.PublishAsync]. It is safe for concurrent use.
 type Receipt struct {
 	outbox *outbox
 	done   chan struct{}
 	err    error // set before done is closed
 
-	// The outbox's mutex guards the rest.
+	// outbox.mu guards the fields below.
 	message   *outgoing
 	element   *list.Element // in outbox.pending; nil once the message has its result
-	weight    int64         // its share of the window
+	weight    int64         // the message's share of outbox.window
 	isAsync   bool
-	inFlight  bool  // it was sent on the current link, and has no outcome
-	inDoubt   bool  // it was sent on an earlier link, and got no outcome
-	abandoned error // why it was abandoned while it was being sent
+	inFlight  bool  // sent on the current link, with no outcome yet
+	inDoubt   bool  // sent on an earlier link, which ended without an outcome
+	abandoned error // the reason, if the message was abandoned while being sent
 }
 
 // Done returns a channel that is closed when the message has its outcome, or has failed.
 func (r *Receipt) Done() <-chan struct{} { return r.done }
 
-// Wait waits for the outcome, and returns what [Publisher.Publish] would. If ctx ends first, it returns ctx's error, and the
-// publish continues.
+// Wait waits for the outcome, and returns what [Publisher.Publish] would return. If ctx ends first, Wait returns ctx's error, but
+// the publish is not canceled.
 func (r *Receipt) Wait(ctx context.Context) error {
 	if err := checkContext(ctx); err != nil {
 		return err
@@ -53,47 +53,48 @@ func (r *Receipt) Wait(ctx context.Context) error {
 const (
 	defaultWindow = 1000
 	windowBytes   = 64 << 20
-	// sendGrace is how long an abandoned message may take to be sent in full, before its link is ended to stop it.
+	// sendGrace is how long the send of an abandoned message may continue before the link is ended to interrupt the send.
 	sendGrace = 100 * time.Millisecond
 )
 
-// outbox holds a publisher's messages until each has a result: its outcome, or the reason for which the client has stopped
-// trying.
+// outbox holds a publisher's messages, so that they can be resent on a new link. A message stays until it has a result: either
+// the node's outcome, or the error with which the client has stopped trying.
 //
 // Invariants:
 //   - Each message gets exactly one result, and then leaves pending and the window.
-//   - A failure matches ErrOutcomeUnknown if any attempt to send the message may have reached the node unanswered.
-//   - Messages are sent in the order of pending, on each link.
+//   - A failure matches ErrOutcomeUnknown if any attempt to send the message may have reached the node and got no outcome.
+//   - On each link, messages are sent in the order of pending.
 type outbox struct {
 	address string
 	timeout time.Duration
-	outage  func() error // why the client has no connection, or nil
-	// sendsOnce makes a message fail instead of being sent again when it may have reached the node. It is for requests, which
-	// nothing deduplicates on their way to a direct responder.
+	outage  func() error // returns why the client has no connection, or nil
+	// If sendsOnce is set, a message that may have reached the node fails instead of being resent. The field is set for requests,
+	// because direct messages to a responder are not deduplicated.
 	sendsOnce bool
 
-	// window bounds both messages and bytes: a message weighs its size, but at least minWeight.
+	// window limits both the number and the bytes of the pending messages. A message weighs its size, but at least minWeight. By
+	// default, minWeight is 64 MiB / 1,000 = 67,108 bytes, so the window holds 1,000 small messages, or 63 messages of 1 MiB.
 	window    *semaphore.Weighted
 	minWeight int64
 	maxWeight int64
-	wake      chan struct{} // tells the sending goroutine to look again
+	wake      chan struct{} // wakes the sending goroutine when there may be a message to send
 
 	mu      sync.Mutex
 	pending list.List     // of *Receipt, oldest first
-	next    *list.Element // the first that has not been considered for the current link
+	next    *list.Element // the first message that take has not yet considered for the current link
 	sending *Receipt      // the message that is being written to link
 	link    *link
-	refusal error // if set, the error for further messages
+	refusal error // if set, add fails with this error
 
 	resendTimer *time.Timer // set while rejected messages wait to be sent again
-	stallTimer  *time.Timer // set while there may be pending messages
-	progress    time.Time   // of the last outcome, or of the first message since pending was empty
+	stallTimer  *time.Timer // runs checkProgress; set while there may be pending messages
+	progress    time.Time   // the time of the last outcome, or when pending last became non-empty
 	stallReason error       // the latest reason for a lack of progress, or nil
 
-	failures     int // of asynchronous messages, since the last flush
+	failures     int // the number of asynchronous messages that have failed since the last flush
 	firstFailure error
-	// asyncTimeoutErr is set when asynchronous messages have timed out, until add or flush has reported that. Otherwise a loop that
-	// publishes in order would continue behind them without noticing.
+	// asyncTimeoutErr is set when asynchronous messages have timed out, and cleared when add or flush has reported the timeout.
+	// Otherwise a loop that publishes in order would continue without noticing that earlier messages are missing.
 	asyncTimeoutErr error
 }
 
@@ -106,8 +107,8 @@ func newOutbox(address string, window int, timeout time.Duration, outage func() 
 	return o
 }
 
-// add appends a message, which then belongs to the outbox, and blocks while the window is full. Unless isAsync is set, the
-// caller must abandon the message when it stops waiting.
+// add appends m, and blocks while the window is full. The outbox takes ownership of m. Unless isAsync is set, a caller that stops
+// waiting for the result must call abandon.
 func (o *outbox) add(ctx context.Context, m *outgoing, isAsync bool) (*Receipt, error) {
 	size := m.verbatimBytes
 	for _, section := range m.Data {
@@ -141,7 +142,7 @@ func (o *outbox) add(ctx context.Context, m *outgoing, isAsync bool) (*Receipt, 
 	return r, nil
 }
 
-// refuse makes add fail with err from now on.
+// refuse makes all later calls of add fail with err.
 func (o *outbox) refuse(err error) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -167,7 +168,8 @@ func (o *outbox) awaitMessage(ctx context.Context) bool {
 	return true
 }
 
-// beginSend waits for the next message to send on l. It returns nil when l has ended. The caller must then call endSend.
+// beginSend waits for the next message to send on l, or returns nil when l has ended. After sending the message, the caller must
+// call endSend.
 func (o *outbox) beginSend(l *link) (*Receipt, *goamqp.Message) {
 	for l.isOpen() {
 		if r, m := o.take(l); r != nil {
@@ -236,7 +238,8 @@ func (o *outbox) countInDoubt() int {
 	return n
 }
 
-// resendLater has a message sent again, on the next link or after a pause, because the node has rejected it for lack of a quorum.
+// resendLater schedules the resend of a message that the node has rejected for lack of a quorum. The message is resent on the
+// next link, or after a backoff.
 func (o *outbox) resendLater(r *Receipt, rejection *Error) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -261,7 +264,7 @@ func (o *outbox) setStallReason(err error) {
 	o.stallReason = err
 }
 
-// settle completes a message with its outcome. err is nil if it was accepted.
+// settle completes a message with the node's outcome. err is nil if the message was accepted.
 func (o *outbox) settle(r *Receipt, err error) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -271,14 +274,14 @@ func (o *outbox) settle(r *Receipt, err error) {
 	o.finishLocked(r, err)
 }
 
-// finish completes a message with an error of the client's own.
+// finish completes a message with an error that arose in the client.
 func (o *outbox) finish(r *Receipt, err error) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	o.finishLocked(r, err)
 }
 
-// finishLocked gives a message its result, unless it has one.
+// finishLocked gives a message its result, unless the message already has a result.
 func (o *outbox) finishLocked(r *Receipt, err error) {
 	if r.element == nil {
 		return
@@ -289,11 +292,11 @@ func (o *outbox) finishLocked(r *Receipt, err error) {
 	o.pending.Remove(r.element)
 	r.element = nil
 	if r != o.sending {
-		// go-amqp may still be reading the message that is being sent, so that one is left to the garbage collector.
+		// Never recycle o.sending, which go-amqp may still be reading. The garbage collector frees that message.
 		r.message.recycle()
 	}
 	r.message = nil
-	// Even a rejection answers only the latest attempt.
+	// Even a rejection applies only to the latest attempt, so an earlier attempt may still have been stored.
 	if err != nil && (r.inFlight || r.inDoubt) && !errors.Is(err, ErrOutcomeUnknown) {
 		err = fmt.Errorf("%w; %w", err, ErrOutcomeUnknown)
 	}
@@ -306,7 +309,7 @@ func (o *outbox) finishLocked(r *Receipt, err error) {
 	o.window.Release(r.weight)
 }
 
-// failAll completes all pending messages with err. There must be no link.
+// failAll completes all pending messages with err. No link may be sending at the time.
 func (o *outbox) failAll(err error) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -315,7 +318,7 @@ func (o *outbox) failAll(err error) {
 	}
 }
 
-// abandon stops trying to publish a message, because its time is over. The message has its result within twice sendGrace.
+// abandon stops trying to publish a message, for example after a timeout. The message has its result within twice sendGrace.
 func (o *outbox) abandon(r *Receipt, cause error) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -335,16 +338,16 @@ func (o *outbox) abandonLocked(r *Receipt, cause error) {
 		o.finishLocked(r, err)
 		return
 	}
-	// go-amqp is sending the message, or waits for credit and would send it at any later time. Only the end of the link
-	// stops that. It makes all other messages in flight be sent again, so a send that is about to end gets time to do so.
-	// endSend then knows whether the message has left.
+	// go-amqp is sending the message, or is waiting for credit and could send the message at any later time. Only ending the link
+	// stops go-amqp, but then all other messages in flight must be resent. So first allow sendGrace for the send to complete.
+	// Either way, endSend learns whether the message may have been sent.
 	r.abandoned = err
 	time.AfterFunc(sendGrace, func() {
 		o.mu.Lock()
 		defer o.mu.Unlock()
 		if o.sending == r {
 			o.link.end(errNoCredit)
-			// A write that the node does not read is not interrupted even by that.
+			// If the node is not reading, even the end of the link does not interrupt the write, so stop waiting for endSend.
 			time.AfterFunc(sendGrace, func() { o.finish(r, err) })
 		}
 	})
@@ -352,8 +355,8 @@ func (o *outbox) abandonLocked(r *Receipt, cause error) {
 
 var errNoCredit = temporary(errors.New("the node takes no messages: the address has no consumer, or the node lacks disk, memory or a quorum"))
 
-// checkProgress abandons the asynchronous messages if there has been no outcome for o.timeout. A bound for each message
-// would fail a full window that drains slowly but steadily.
+// checkProgress abandons all asynchronous messages if no outcome has arrived for o.timeout. A timeout per message would fail the
+// messages of a full window that drains slowly but steadily.
 func (o *outbox) checkProgress() {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -373,7 +376,8 @@ func (o *outbox) checkProgress() {
 	o.stallTimer.Reset(o.timeout - time.Since(o.progress))
 }
 
-// flush waits for the results of the pending messages, and reports the failures of asynchronous ones since the last flush.
+// flush waits for the results of the pending messages, and reports the asynchronous messages that have failed since the last
+// flush.
 func (o *outbox) flush(ctx context.Context) error {
 	for _, r := range o.snapshot() {
 		select {

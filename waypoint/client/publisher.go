@@ -1,9 +1,14 @@
 package client
 
-// A Publisher hands each message to its outbox, which holds it until it has a result. One goroutine takes the messages from
-// there in order, and sends them on the current link. When the link ends, that goroutine attaches another and starts again
-// with the oldest message. The link names a producer and each message has an ID, so the cluster stores a resent message
-// only once. PublisherOptions.NoDeduplication turns that off.
+// A Publisher survives a failover by resending messages:
+//
+//  1. Publish or PublishAsync adds the message to the outbox, which holds each message until it has a result.
+//  2. One goroutine, Publisher.run, sends the messages of the outbox on the current link, in order.
+//  3. When the link ends, run attaches a new link, and starts again with the oldest message in the outbox.
+//
+// For example, if messages 1 to 5 were sent and only 1 and 2 have outcomes, the new link resends 3 to 5, which the cluster may
+// already have stored. The link has a producer name and each message has an ID, so the cluster stores a resent message only once.
+// PublisherOptions.NoDeduplication turns the deduplication off.
 
 import (
 	"context"
@@ -18,21 +23,22 @@ import (
 
 // PublisherOptions configures a [Publisher].
 type PublisherOptions struct {
-	// Queue says that the address is a queue, and creates it if it does not exist. Without it, an address that is not a queue
-	// yet is a topic, which keeps messages only for its subscriptions.
+	// Queue declares that the address is a queue, and creates the queue if necessary. Otherwise an address that is not yet a
+	// queue is a topic, which stores messages only for its subscriptions.
 	Queue bool
-	// Window is the most messages that can be without an outcome. The default is 1,000. Their bodies are also limited to
-	// 64 MiB in all, or to one message.
+	// Window is the maximum number of messages that are waiting for an outcome. The default is 1,000. The bodies of these
+	// messages are also limited to 64 MiB in total, except that a larger message is sent on its own.
 	Window int
-	// NoDeduplication has every message stored, even if its ID is repeated or missing. A reconnect can then duplicate up to Window
-	// messages, and the client logs a warning. The publisher fails if the address's policy deduplicates all publishers.
+	// NoDeduplication makes the cluster store every message, even if the ID is repeated or missing. A reconnect can then
+	// duplicate up to Window messages, and the client logs a warning. The publisher fails if the address's policy deduplicates
+	// all publishers.
 	NoDeduplication bool
 }
 
 // Publisher sends messages to one address, in order. It is safe for concurrent use.
 type Publisher struct {
 	client  *Client
-	address string // empty for an anonymous link, whose messages name their addresses
+	address string // empty for an anonymous link, on which each message has its own address
 	isQueue bool
 	noDedup bool
 	outbox  *outbox
@@ -42,15 +48,15 @@ type Publisher struct {
 	cancel context.CancelCauseFunc
 	close  func() error
 
-	// anycast is set once the node has said that it cannot deduplicate the address.
+	// anycast is set once the node has refused the producer name, because the address stores nothing and so cannot deduplicate.
 	anycast     atomic.Bool
 	dedupWindow atomic.Pointer[DedupWindow]
 }
 
-// Publish sends a message to an address, and waits for its outcome. See [Publisher.Publish] for what the result means.
+// Publish sends a message to an address, and waits for the outcome. See [Publisher.Publish] for the meaning of the result.
 //
-// An address is a topic unless it is a queue already, or the policy says otherwise. To create a queue on first use, write
-// "/queues/jobs" or use [PublisherOptions.Queue].
+// An address is a topic, unless a queue of that name exists or the policy says otherwise. To create a queue on first use, write
+// the address as "/queues/jobs", or use [PublisherOptions.Queue].
 func (c *Client) Publish(ctx context.Context, address string, m Message) error {
 	if err := checkContext(ctx); err != nil {
 		return err
@@ -62,7 +68,7 @@ func (c *Client) Publish(ctx context.Context, address string, m Message) error {
 	return publishError(address, err)
 }
 
-// addressed returns m for an anonymous link.
+// addressed converts m for an anonymous link, which takes the address from the message's "to" property.
 func (c *Client) addressed(address string, m Message) (*outgoing, error) {
 	if address == "" {
 		return nil, errNoAddress
@@ -124,7 +130,7 @@ func (c *Client) NewPublisher(ctx context.Context, address string, options *Publ
 	return p, nil
 }
 
-// newPublisher returns a publisher that sends nothing until its method run is started.
+// newPublisher returns a publisher that sends nothing until the caller starts Publisher.run.
 func newPublisher(c *Client, address string, o PublisherOptions) *Publisher {
 	p := &Publisher{client: c, address: address, isQueue: o.Queue, noDedup: o.NoDeduplication}
 	p.outbox = newOutbox(address, o.Window, c.options.Timeout, c.outage)
@@ -133,13 +139,14 @@ func newPublisher(c *Client, address string, o PublisherOptions) *Publisher {
 	return p
 }
 
-// Publish sends a message and waits for its outcome. nil means accepted: each queue and durable subscription of the address
-// has the message on a quorum of disks. A topic with neither passes it to its current subscribers, if it has any.
+// Publish sends a message and waits for the outcome. A nil error means that the message was accepted: each queue and durable
+// subscription of the address has the message on disk, on a quorum of replicas. A topic without durable subscriptions only passes
+// the message to the connected subscribers, if there are any.
 //
-// Publish waits through a failover or a loss of the quorum, until ctx ends or, if that has no deadline, for
-// [Options.Timeout]. It does not wait for a full queue or disk: that is a temporary [*Error].
+// During a failover or a loss of the quorum, Publish waits until ctx ends or, if ctx has no deadline, for [Options.Timeout]. If a
+// queue or disk is full, Publish does not wait, but returns a temporary [*Error].
 //
-// After an error the message was not stored, unless the error matches [ErrOutcomeUnknown].
+// After an error, the message was not stored, unless the error matches [ErrOutcomeUnknown].
 func (p *Publisher) Publish(ctx context.Context, m Message) error {
 	if err := checkContext(ctx); err != nil {
 		return err
@@ -167,12 +174,15 @@ func (p *Publisher) publish(ctx context.Context, m *outgoing) error {
 	return r.err
 }
 
-// PublishAsync sends a message without waiting for its outcome, which is much faster than [Publisher.Publish]. Get the
-// outcome from the receipt, or call [Publisher.Flush] after many messages. The caller may reuse m's body at once.
+// PublishAsync sends a message without waiting for the outcome, which gives a much higher throughput than [Publisher.Publish].
+// Get the outcome from the [Receipt], or call [Publisher.Flush] after many messages. The caller may reuse m.Body as soon as
+// PublishAsync returns.
 //
-// PublishAsync blocks while the window is full, until ctx ends. If it returns an error, the message was not sent. If no
-// message of the publisher gets an outcome for [Options.Timeout], all that are waiting fail. So does the next PublishAsync,
-// unless Flush has reported the failure first, so that the caller can resend them in order.
+// While [PublisherOptions.Window] is full, PublishAsync blocks until there is room or ctx ends. If PublishAsync returns an error,
+// the message was not sent.
+//
+// If no message of the publisher gets an outcome for [Options.Timeout], all waiting asynchronous messages fail. The next call of
+// PublishAsync fails too, unless Flush has already reported the failure, so that the caller can resend the messages in order.
 func (p *Publisher) PublishAsync(ctx context.Context, m Message) (*Receipt, error) {
 	if err := checkContext(ctx); err != nil {
 		return nil, err
@@ -185,8 +195,8 @@ func (p *Publisher) PublishAsync(ctx context.Context, m Message) (*Receipt, erro
 	return r, publishError(p.address, err)
 }
 
-// Flush waits until the messages that were published before it have their outcomes. It returns nil if every message of
-// PublishAsync since the last Flush was accepted. Otherwise it returns the number of failures, and wraps the first.
+// Flush waits until all messages that were published before the call have their outcomes. It returns nil if every message of
+// PublishAsync since the last Flush was accepted. Otherwise the error gives the number of failures, and wraps the first failure.
 func (p *Publisher) Flush(ctx context.Context) error {
 	if err := checkContext(ctx); err != nil {
 		return err
@@ -194,13 +204,13 @@ func (p *Publisher) Flush(ctx context.Context) error {
 	return publishError(p.address, p.outbox.flush(ctx))
 }
 
-// Close refuses further messages, and then does what [Publisher.Flush] does.
+// Close makes further publishes fail, and then waits for outcomes and reports failures as [Publisher.Flush] does.
 func (p *Publisher) Close() error {
 	return p.close()
 }
 
-// Abort stops the publisher without waiting. Messages that have no outcome yet fail with [ErrClosed], and also with
-// [ErrOutcomeUnknown] if they were sent.
+// Abort stops the publisher without waiting. Messages that have no outcome yet fail with [ErrClosed]. If such a message was
+// already sent, its error also matches [ErrOutcomeUnknown].
 func (p *Publisher) Abort() {
 	p.cancel(errPublisherClosed)
 	p.client.unregisterCloser(p)
@@ -210,20 +220,20 @@ var errPublisherClosed = fmt.Errorf("the publisher is %w", ErrClosed)
 
 func (p *Publisher) flushAndStop() error {
 	p.outbox.refuse(errPublisherClosed)
-	// Each message is bounded by its caller's context or by Options.Timeout.
+	// Flush needs no deadline, because the caller's context or Options.Timeout bounds the wait for each message.
 	err := p.Flush(context.Background())
 	p.Abort()
 	return err
 }
 
-// DedupWindow bounds how long the cluster remembers a message's ID: by time, and by the number of the producer's later
-// messages to the same address.
+// DedupWindow is the deduplication window. The cluster remembers a message's ID until Time has passed, or until the same producer
+// has sent Messages further messages to the address.
 type DedupWindow struct {
 	Time     time.Duration
 	Messages uint64
 }
 
-// DedupWindow returns the window that the node has announced. It is zero if the messages are not deduplicated.
+// DedupWindow returns the deduplication window that the node has announced. The result is zero if messages are not deduplicated.
 func (p *Publisher) DedupWindow() DedupWindow { return *p.dedupWindow.Load() }
 
 // Link properties of a sender.
@@ -233,10 +243,10 @@ const (
 	propProducerMessages = "posthouse:producer-messages"
 )
 
-// attach attaches a sender. It tries again after each error for which retry returns true.
+// attach attaches a sending link, and retries after each error for which retry returns true.
 func (p *Publisher) attach(ctx context.Context, retry func(error) bool) (*link, error) {
 	l, err := p.client.attach(ctx, func(err error) bool {
-		// A balanced, closest or temporary address stores nothing, so it refuses a producer name.
+		// A balanced, closest or temporary address stores nothing, and so refuses a producer name. Retry without the name.
 		if e, ok := errors.AsType[*Error](err); ok && e.Info["property"] == propProducer && !p.anycast.Swap(true) {
 			return true
 		}
@@ -249,7 +259,7 @@ func (p *Publisher) attach(ctx context.Context, retry func(error) bool) (*link, 
 	properties := l.sender.Properties()
 	p.dedupWindow.Store(&DedupWindow{Time: duration(properties[propProducerWindow]), Messages: unsigned(properties[propProducerMessages])})
 	if p.noDedup && p.DedupWindow() != (DedupWindow{}) {
-		// The node would accept a message with a repeated ID without storing it.
+		// The policy deduplicates anyway, so the node would accept a message with a repeated ID without storing the message.
 		l.discard()
 		return nil, errAlwaysDeduplicated
 	}
@@ -270,14 +280,14 @@ func (p *Publisher) open(l *link) error {
 	return l.openSender(p.address, o)
 }
 
-// run sends messages until p.ctx ends, beginning on l, which can be nil. It attaches a link only when there is a message for it.
-// So a publisher whose queue was removed works again once the queue is back.
+// run sends messages until p.ctx ends, beginning on l, which can be nil. A new link is attached only when a message is waiting. A
+// permanent error fails only the pending messages, so a publisher whose queue was removed works again once the queue is back.
 func (p *Publisher) run(l *link) {
 	for p.ctx.Err() == nil {
 		var err error
 		if l != nil {
 			err = p.sendOn(l)
-			// A link that the node ends again and again must not become a busy loop.
+			// Pause, to avoid a busy loop if the node ends every new link.
 			pause := backoff{last: retryAfter(err)}
 			pause.sleep(p.ctx, l.conn.ctx.Done())
 			l = nil
@@ -295,14 +305,14 @@ func (p *Publisher) run(l *link) {
 	p.outbox.failAll(context.Cause(p.ctx))
 }
 
-// lateOutcomeWait is how long outcomes are awaited after their link has ended. They may still be queued inside go-amqp.
+// lateOutcomeWait is how long sendOn waits for outcomes after the link has ended. Outcomes may still be queued inside go-amqp.
 const lateOutcomeWait = time.Second
 
-// sendOn sends messages on l until it ends, and returns the reason. The messages without an outcome stay in the outbox.
+// sendOn sends messages on l until l ends, and returns the reason. Messages without an outcome stay in the outbox.
 func (p *Publisher) sendOn(l *link) error {
 	stop := context.AfterFunc(p.ctx, func() { l.end(context.Cause(p.ctx)) })
 	defer stop()
-	// A send that waits for the session's window ignores its context. Only the end of the session interrupts it.
+	// A send that is waiting for the session's window ignores its context, and can only be interrupted by ending the session.
 	context.AfterFunc(l.ctx, l.discard)
 	outcomesCtx, stopOutcomes := context.WithCancel(context.Background())
 	defer stopOutcomes()
@@ -319,7 +329,8 @@ func (p *Publisher) sendOn(l *link) error {
 		switch {
 		case err == nil:
 			p.outbox.endSend(r, true)
-			// Outcomes can come in any order, for example from the consumers of a balanced address.
+			// Wait for each outcome in its own goroutine, because outcomes can arrive in any order, for example from the
+			// consumers of a balanced address.
 			outcomes.Go(func() {
 				if state, err := receipt.Wait(outcomesCtx); err == nil {
 					p.handleOutcome(l, r, state)
@@ -327,12 +338,13 @@ func (p *Publisher) sendOn(l *link) error {
 			})
 		case endsLink(err) || !l.isOpen():
 			l.end(convertError(err))
-			// go-amqp reports an interrupted wait for credit like this. It has then not sent the message's last frame.
+			// go-amqp uses this condition for an interrupted wait for credit. In that case, the message's last frame was not
+			// sent.
 			e, ok := err.(*goamqp.Error)
 			wasHeldBack := ok && e.Condition == goamqp.ErrCondTransferLimitExceeded
 			p.outbox.endSend(r, !wasHeldBack)
 		default:
-			// The message is too large or cannot be encoded, and the link is unharmed.
+			// The message is too large or cannot be encoded. The link is still usable.
 			p.outbox.endSend(r, false)
 			p.outbox.finish(r, convertError(err))
 		}
@@ -352,10 +364,11 @@ func (p *Publisher) warnOfDuplicates() {
 	}
 }
 
-// errModified is the error of a message whose direct consumer has failed it or was lost. That consumer may have seen it.
+// errModified is the error of a direct message whose consumer has reported a failure or was lost. The consumer may have seen the
+// message.
 var errModified = temporary(fmt.Errorf("the consumer did not finish the message; %w", ErrOutcomeUnknown))
 
-// handleOutcome completes a message with the outcome that the node has sent (AMQP 3.4), or has it sent again.
+// handleOutcome completes a message with the outcome that the node has sent (AMQP 3.4), or schedules a resend.
 func (p *Publisher) handleOutcome(l *link, r *Receipt, state goamqp.DeliveryState) {
 	switch s := state.(type) {
 	case *goamqp.StateAccepted:
@@ -370,8 +383,9 @@ func (p *Publisher) handleOutcome(l *link, r *Receipt, state goamqp.DeliveryStat
 		switch {
 		case e.lacksQuorum():
 			p.outbox.resendLater(r, e)
-			// The node still holds later messages, which would overtake this one if the quorum returned now. It withdraws
-			// them when the link ends. An anonymous link has no order to keep, because each caller waits for its own message.
+			// The node still holds later messages, which would overtake r if the quorum returned now. End the link, so that the
+			// node withdraws the later messages. An anonymous link has no order to preserve, because each caller waits for its
+			// own message.
 			if p.address != "" {
 				l.end(e)
 			}

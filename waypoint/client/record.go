@@ -10,30 +10,30 @@ import (
 
 // HandlerResult is what a handler did with a delivery in [RunHandler].
 type HandlerResult struct {
-	// Outcome is how the delivery was settled, by the handler itself or because of what it returned.
+	// Outcome is how the delivery was settled, either by the handler itself or according to the handler's result.
 	Outcome Outcome
 	// Err is what the handler returned.
 	Err error
-	// Reason is that of [Delivery.Reject].
+	// Reason is the reason that was passed to [Delivery.Reject].
 	Reason string
-	// Delay is that of [RetryAfter] or [Delivery.RetryAfter], in whole milliseconds.
+	// Delay is the delay that was passed to [RetryAfter] or [Delivery.RetryAfter], truncated to whole milliseconds.
 	Delay time.Duration
-	// Replies has the messages of [Delivery.Reply], in order.
+	// Replies has the messages that were passed to [Delivery.Reply], in order.
 	Replies []Message
 }
 
-// RunHandler is for tests. It calls handler without a node, and settles d as [Client.Consume] would. Unlike Consume, it does
-// not recover from a panic.
+// RunHandler is for unit tests. It calls handler without a node, and settles d as [Client.Consume] would. Unlike Consume,
+// RunHandler does not recover from a panic.
 //
-// The caller builds d, with the fields that the handler reads. RunHandler sets Attempt and Sequence to 1 if they are 0, so d
-// counts as a stored message. Afterwards d can be run again.
+// The caller builds d, with the fields that the handler reads. If Attempt or Sequence is 0, RunHandler sets the field to 1, so
+// that d counts as a stored message. The same d can be passed to RunHandler again.
 func RunHandler(handler func(*Delivery) error, d *Delivery) HandlerResult {
 	d.Attempt = cmp.Or(d.Attempt, 1)
 	d.Sequence = cmp.Or(d.Sequence, 1)
 	d.recorder = &recorder{}
 	d.settled.Store(false)
 	err := handler(d)
-	// These fail only if the handler has settled the delivery itself.
+	// Settling fails only if the handler has already settled the delivery.
 	if err == nil {
 		_ = d.Ack()
 	} else {
@@ -61,7 +61,7 @@ func (r *recorder) reply(m Message) error {
 	if err := m.validate(); err != nil {
 		return err
 	}
-	// The handler may reuse these, as after a real reply.
+	// Copy both, because the handler may reuse them, as it may after a real reply.
 	m.Body = bytes.Clone(m.Body)
 	m.Properties = maps.Clone(m.Properties)
 	r.mu.Lock()

@@ -6,15 +6,20 @@ import (
 	"sync"
 )
 
-// replayCursor is the position of a consumer that reads retained messages without a durable subscription. The cluster forgets
-// such a consumer with its link, so the next link must start at the oldest message that the application has not finished.
-// It is safe for concurrent use.
+// replayCursor tracks the position of a replay: a consumer that reads retained messages without a durable subscription. The
+// cluster forgets such a consumer when the link ends, so the client must start the next link at the oldest message that the
+// application has not finished.
+//
+// For example, if messages 10, 11 and 12 were delivered, and only 10 and 12 were acknowledged, the next link starts at 11. Both
+// 11 and 12 are delivered again, with Redelivered set.
+//
+// A replayCursor is safe for concurrent use.
 type replayCursor struct {
 	mu      sync.Mutex
-	next    uint64 // follows the highest sequence of the current link, or is where that link started
-	highest uint64 // the highest sequence of any link
-	// unfinished has the sequences of the current link that are neither acknowledged nor rejected. The value is true while the
-	// message is back at the cluster, after a retry or a release.
+	next    uint64 // the highest sequence delivered on the current link plus 1, or where that link started
+	highest uint64 // the highest sequence delivered on any link
+	// unfinished has the sequences that the current link has delivered and that are neither acknowledged nor rejected. The value
+	// is true while the message is waiting for redelivery, after a retry or a release.
 	unfinished map[uint64]bool
 }
 
@@ -35,7 +40,7 @@ func (r *replayCursor) positionLocked() uint64 {
 	return position
 }
 
-// linkChanged records that deliveries begin again at the position.
+// linkChanged records that a new link delivers messages again from the current position.
 func (r *replayCursor) linkChanged() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -43,7 +48,7 @@ func (r *replayCursor) linkChanged() {
 	clear(r.unfinished)
 }
 
-// track records a delivery. It marks one that an earlier link may have delivered, which the cluster cannot know.
+// track records a delivery. It sets Redelivered if an earlier link may have delivered the message, which the cluster cannot know.
 func (r *replayCursor) track(d *Delivery) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -59,8 +64,9 @@ func (r *replayCursor) track(d *Delivery) {
 	}
 }
 
-// forgetDroppedLocked forgets up to n messages that are back at the cluster, which has reported n as dropped. One that never comes
-// again would hold the position for ever. A gap does not name its messages, so the oldest are assumed.
+// forgetDroppedLocked handles a gap of n messages by forgetting up to n messages that are waiting for redelivery. A dropped
+// message is never redelivered, and would otherwise hold back the position forever. A gap does not identify individual messages,
+// so the oldest messages are assumed to be the dropped ones.
 func (r *replayCursor) forgetDroppedLocked(n uint64) {
 	for _, sequence := range slices.Sorted(maps.Keys(r.unfinished)) {
 		if isAtCluster := r.unfinished[sequence]; isAtCluster && n > 0 {

@@ -10,14 +10,15 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 )
 
-// Request sends a message and waits for its reply, until ctx ends or, if that has no deadline, for [Options.Timeout]. The
-// reply needs no settling. Request sets m's ID, CorrelationID and ReplyTo, which must be empty.
+// Request sends a message and waits for the reply, until ctx ends or, if ctx has no deadline, for [Options.Timeout]. The reply is
+// already acknowledged. Leave m.ID, m.CorrelationID and m.ReplyTo empty, because Request sets these fields.
 //
-// If the policy makes the address balanced, each request goes to one responder, and fails with [ErrNoConsumer] if there is
-// none. On a queue it waits for a responder. On a topic every subscriber gets it, and the first reply counts.
+// If the policy makes the address balanced, each request goes to one responder, or fails with [ErrNoConsumer] if there is no
+// responder. In a queue, the request waits for a responder. On a topic, every subscriber gets the request, and Request returns
+// the first reply.
 //
-// The reply address ends with the connection. So a failover fails the requests that are waiting, with a temporary error that
-// matches [ErrOutcomeUnknown]. Repeat them if they are safe to run twice; the client never does.
+// The reply address exists only as long as the connection. A failover therefore fails all waiting requests, with a temporary
+// error that matches [ErrOutcomeUnknown]. The client never resends such a request; retry it yourself if it is idempotent.
 func (c *Client) Request(ctx context.Context, address string, m Message) (*Delivery, error) {
 	if err := checkContext(ctx); err != nil {
 		return nil, err
@@ -53,12 +54,12 @@ func (c *Client) request(ctx context.Context, address string, m Message) (*Deliv
 	if err != nil {
 		return nil, err
 	}
-	// A balanced address accepts a request only when its responder does, which can be before or after the reply.
+	// A balanced address accepts a request only when the responder does, so the outcome can arrive before or after the reply.
 	outcome := r.done
 	for {
 		select {
 		case reply := <-replies:
-			c.requestPublisher.outbox.settle(r, nil) // it must not be sent again
+			c.requestPublisher.outbox.settle(r, nil) // an answered request must not be resent
 			return reply, nil
 		case <-outcome:
 			if r.err != nil {
@@ -79,10 +80,10 @@ func (c *Client) request(ctx context.Context, address string, m Message) (*Deliv
 	}
 }
 
-// Reply sends m to the delivery's ReplyTo address, and waits until it is accepted. It does not settle the delivery.
+// Reply sends m to the delivery's ReplyTo address, and waits until m is accepted. Reply does not settle the delivery.
 //
-// If the requester has left, the error is [ErrNoConsumer] or an [*Error]. Acknowledge the request all the same, because a
-// retry would fail in the same way.
+// If the requester has disconnected, the error is [ErrNoConsumer] or an [*Error]. Acknowledge the request anyway, because a retry
+// would fail in the same way.
 func (d *Delivery) Reply(ctx context.Context, m Message) error {
 	if err := cmp.Or(d.check(), checkContext(ctx)); err != nil {
 		return err
@@ -106,14 +107,16 @@ func (d *Delivery) Reply(ctx context.Context, m Message) error {
 	return nil
 }
 
-// replyCredit is the credit of the link for replies. It is read at once, so this bounds only what is in transit.
+// replyCredit is the credit of the link for replies. route reads replies at once, so the credit limits only the replies in
+// transit.
 const replyCredit = 1000
 
-// replyRouter receives the replies to all of a client's requests at one temporary address, and passes each to its request.
+// replyRouter receives the replies to all of a client's requests at one temporary address, and passes each reply to the waiting
+// call of Request.
 type replyRouter struct {
 	client *Client
 
-	attaching chan struct{} // held by the goroutine that uses link
+	attaching chan struct{} // a lock that guards link; a channel, so that a context can interrupt the wait
 	link      *link         // nil before the first request
 
 	mu      sync.Mutex
@@ -126,7 +129,7 @@ func (r *replyRouter) init(c *Client) {
 	r.waiting = map[string]chan<- *Delivery{}
 }
 
-// attach returns the link for replies, and attaches one if there is none.
+// attach returns the link for replies. It attaches a new link if none is open.
 func (r *replyRouter) attach(ctx context.Context) (*link, error) {
 	select {
 	case r.attaching <- struct{}{}:
@@ -148,7 +151,7 @@ func (r *replyRouter) attach(ctx context.Context) (*link, error) {
 	return l, nil
 }
 
-// route passes on the replies from l until it ends. It drops those whose request has been answered or has timed out.
+// route dispatches the replies from l until l ends. It drops a reply whose request has already been answered or has timed out.
 func (r *replyRouter) route(l *link) {
 	defer l.discard()
 	for {
@@ -161,7 +164,7 @@ func (r *replyRouter) route(l *link) {
 		if reply == nil {
 			continue
 		}
-		_ = reply.Ack() // a failure ends the next Receive
+		_ = reply.Ack() // if this fails, so does the next Receive
 		r.mu.Lock()
 		if request, ok := r.waiting[reply.CorrelationID]; ok {
 			delete(r.waiting, reply.CorrelationID)

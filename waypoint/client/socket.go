@@ -17,17 +17,19 @@ const (
 	flushTimeout = time.Second
 )
 
-// socket is the connection that go-amqp reads and writes. It takes over timeouts and buffering:
+// socket is the connection that go-amqp reads and writes. It replaces go-amqp's handling of timeouts, and adds buffering:
 //
-//   - It ignores go-amqp's deadlines. go-amqp turns the deadline of any caller's context into that of the shared connection,
-//     so one impatient caller could break it for all. Instead, a read fails when the node has been silent for too long.
-//   - When a read fails, it releases a blocked writer. go-amqp would wait for its writer before it closed the connection, and
-//     the writer for a frozen node.
-//   - It joins small writes. go-amqp makes one system call per frame, which costs more than the rest of a small message.
+//   - go-amqp applies the deadline of any caller's context to the shared connection, so one short deadline could break the
+//     connection for all callers. socket ignores these deadlines. Instead, a read fails when the node has been silent for
+//     idleTimeout.
+//   - go-amqp waits for its writer before closing the connection, and the writer can be blocked by a frozen node. So when a read
+//     fails, socket aborts the connection, which unblocks the writer.
+//   - go-amqp makes one system call per frame, which costs more than all other work for a small message. socket coalesces small
+//     writes.
 type socket struct {
 	net.Conn
 	idleTimeout time.Duration
-	// abort closes the TCP connection at once, so that reads and writes fail. It records the cause.
+	// abort records the cause and closes the TCP connection at once, so that reads and writes fail.
 	abort func(cause error)
 
 	mu        sync.Mutex
@@ -50,7 +52,7 @@ func (s *socket) SetReadDeadline(time.Time) error  { return nil }
 func (s *socket) SetWriteDeadline(time.Time) error { return nil }
 
 func (s *socket) Read(b []byte) (int, error) {
-	_ = s.Conn.SetReadDeadline(time.Now().Add(s.idleTimeout)) // on a closed connection, Read fails too
+	_ = s.Conn.SetReadDeadline(time.Now().Add(s.idleTimeout)) // this fails only on a closed connection, where Read fails too
 	n, err := s.Conn.Read(b)
 	switch {
 	case err == nil:
@@ -66,7 +68,7 @@ func (s *socket) Read(b []byte) (int, error) {
 
 var errNodeClosed = errors.New("the node closed the connection")
 
-// Write copies b into the buffer. An error is that of an earlier write.
+// Write copies b into the buffer, and blocks while the buffer is full. An error comes from an earlier write.
 func (s *socket) Write(b []byte) (int, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -81,8 +83,9 @@ func (s *socket) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
-// insertIf adds a frame between those of go-amqp, which writes each in one call. It returns the result of isValid, and
-// lets no other frame come between that check and this one.
+// insertIf appends frame to the buffer if isValid returns true, and returns the result of isValid. No other frame can be written
+// between the check and the append. frame cannot split a frame of go-amqp, because go-amqp writes each frame with one call of
+// Write.
 func (s *socket) insertIf(isValid func() bool, frame []byte) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -11,57 +11,67 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 )
 
-// Subscription says which messages a consumer receives. There are three kinds:
+// Subscription describes which messages a consumer receives. There are three kinds:
 //
-//	Subscription{Address: "orders", Durable: "billing"} // every message, also those published while it is away
-//	Subscription{Address: "jobs", Queue: true}          // a share of a queue's messages
-//	Subscription{Address: "orders"}                     // the messages published while it is connected
+//	Subscription{Address: "orders", Durable: "billing"} // durable: every message, even if published while disconnected
+//	Subscription{Address: "jobs", Queue: true}          // queue: a share of the queue's messages
+//	Subscription{Address: "orders"}                     // non-durable: only the messages published while connected
 type Subscription struct {
-	// Address is a topic, a queue, or a pattern in which * matches one word and a final # any number, such as "orders.*".
-	// With Durable it can also be a comma-separated list of up to 64 topics and patterns of one namespace, in any order, such as
-	// "orders.paid,orders.refund.#". A message that matches several arrives once.
+	// Address is a topic, a queue, or a pattern such as "orders.*". In a pattern, * matches one word, and a final # matches any
+	// number of words.
+	//
+	// With Durable, Address can also be a comma-separated list of up to 64 topics and patterns, in any order, such as
+	// "orders.paid,orders.refund.#". All entries must be in the same namespace. A message that matches several entries arrives
+	// once.
 	Address string
-	// Durable names a durable subscription, which is created if it does not exist. Each user has its own names. If the name
+	// Durable names a durable subscription, which is created if necessary. Names are scoped to the user. If the subscription
 	// exists with another address or selector, subscribing fails and the subscription is unchanged.
 	Durable string
-	// Shared lets several consumers use the durable subscription at once, and gives each message to one of them. Without it, a
-	// second consumer takes over, and the first fails with a permanent error.
+	// Shared lets competing consumers use the durable subscription at the same time, and delivers each message to one consumer.
+	// Without Shared, a second consumer takes over the subscription, and the first consumer fails with a permanent error.
 	Shared bool
-	// Queue says that Address is a queue, and creates it if it does not exist. Until then the address is a topic, which does not
-	// keep messages. So declare the queue in the policy, or also set [PublisherOptions.Queue].
+	// Queue declares that Address is a queue, and creates the queue if necessary. Until the queue exists, the address is a topic,
+	// which does not keep messages. To avoid losing early messages, declare the queue in the policy, or also set
+	// [PublisherOptions.Queue].
 	Queue bool
 
-	// Selector passes only the messages whose properties match, such as "region = 'eu' AND total > 100". If it is empty, an
-	// existing durable subscription keeps its selector.
+	// Selector filters messages by their properties, as in "region = 'eu' AND total > 100". If Selector is empty, an existing
+	// durable subscription keeps its selector.
 	Selector string
-	// Limits bounds a durable subscription. The operator's settings take precedence, and the policy can lower the limits;
-	// the client logs that, and [Consumer.Limits] has the effective ones. A queue's limits are set only by the operator and the policy.
-	// Subscribing fails if the policy forbids the overflow mode.
+	// Limits requests limits for a durable subscription. The operator's settings take precedence, and the policy can lower the
+	// limits. The client logs each limit that was not granted, and [Consumer.Limits] returns the limits in effect. Subscribing
+	// fails if the policy forbids the overflow mode. Only the operator and the policy can set the limits of a queue.
 	Limits Limits
-	// RefuseLowerLimits makes subscribing fail if Limits would lower a limit of an existing subscription, which can drop its
-	// backlog. The subscription is then unchanged, and "lowers" in [Error.Info] describes the limits.
+	// RefuseLowerLimits makes subscribing fail if Limits would lower a limit of an existing subscription, which could drop
+	// messages from the backlog. The subscription is then unchanged, and the key "lowers" in [Error.Info] describes the affected
+	// limits.
 	RefuseLowerLimits bool
 	// Start is where a new subscription begins. A position in the past needs a policy that retains the address's messages.
 	Start Position
 
-	// Concurrency is the most handlers that [Client.Consume] runs at once. The default is 1. With more, messages are handled
-	// in any order, except that those with the same [Message.Group] run one at a time, in the order of their arrival.
-	// Stored messages that wait for their group count toward [Limits.MaxInFlight], and not toward Prefetch. Behind a
-	// handler that never returns, they too exceed the ack-timeout and fail in turn, so give handlers a deadline.
-	Concurrency int
-	// Prefetch is the most messages that are fetched ahead. With 1, a consumer fetches only what it can start on. Use that
-	// for slow jobs and, without Concurrency, if a retried message must not be overtaken.
+	// Concurrency is the maximum number of handlers that [Client.Consume] runs at once. The default is 1. With a higher value,
+	// messages are handled in any order, except that messages with the same [Message.Group] run one at a time, in order of
+	// arrival.
 	//
-	// The default is 100, or 10 for a queue or a shared subscription. There, Consume works up from 1 to 10, and starts over
-	// whenever a handler takes a second or more.
+	// Stored messages that are waiting for their group count toward [Limits.MaxInFlight], but not toward Prefetch. If a handler
+	// never returns, the messages that wait behind it also exceed [Limits.AckTimeout] and fail, one after another. So give
+	// handlers a deadline.
+	Concurrency int
+	// Prefetch is the maximum number of messages that are fetched ahead. With 1, a consumer fetches a message only when it is
+	// ready to process the message. Use 1 for slow jobs. Also use 1, without Concurrency, if later messages must not overtake a
+	// retried message.
+	//
+	// The default is 100, or 10 for a queue or a shared subscription. In the latter case, Consume raises the prefetch gradually
+	// from 1 to 10, and starts again at 1 whenever a handler takes a second or more.
 	Prefetch int
-	// StopAfter, if positive, is the number of deliveries after which the consumer stops. It fetches no more than that.
+	// StopAfter, if positive, is the number of deliveries after which the consumer stops with [ErrStopped]. The consumer does not
+	// prefetch beyond that number.
 	StopAfter int
 }
 
 const (
 	defaultPrefetch = 100
-	// defaultSharedPrefetch is lower, because messages that wait at a busy consumer are withheld from idle ones.
+	// defaultSharedPrefetch is lower, because messages that wait at a busy consumer are withheld from idle consumers.
 	defaultSharedPrefetch = 10
 )
 
@@ -115,7 +125,7 @@ func (s *Subscription) validate() error {
 // isReplay reports whether s reads retained messages without a durable subscription.
 func (s *Subscription) isReplay() bool { return s.Durable == "" && s.Start != Position{} }
 
-// hasOtherConsumers reports whether consumers can take turns at s's messages.
+// hasOtherConsumers reports whether s allows competing consumers.
 func (s *Subscription) hasOtherConsumers() bool { return s.Queue || s.Shared }
 
 func (s *Subscription) prefetch() int {
@@ -125,7 +135,8 @@ func (s *Subscription) prefetch() int {
 	return cmp.Or(s.Prefetch, defaultPrefetch)
 }
 
-// receiverOptions returns the options of a link that grants no credit by itself, and whose closing keeps the subscription.
+// receiverOptions returns the options of the consumer's link. Credit is granted manually, and closing the link keeps the
+// subscription.
 func (s *Subscription) receiverOptions() goamqp.ReceiverOptions {
 	o := goamqp.ReceiverOptions{Credit: -1, Properties: s.Limits.linkProperties()}
 	if s.Durable != "" {
@@ -152,11 +163,12 @@ func (s *Subscription) receiverOptions() goamqp.ReceiverOptions {
 	return o
 }
 
-// Position is a place in the history of an address. The zero value is the next message to be published.
+// Position is a point in the retained history of an address, for [Subscription.Start]. The zero value is the next message to be
+// published.
 type Position struct {
-	text string // as in the link property
+	text string // the value of the link property posthouse:start
 
-	// If isRelative is set, the position is ago before the time at which the link attaches.
+	// If isRelative is set, the position is the time at which the link attaches, minus ago.
 	isRelative bool
 	ago        time.Duration
 }
@@ -164,8 +176,9 @@ type Position struct {
 // Earliest returns the position of the oldest retained message.
 func Earliest() Position { return Position{text: "earliest"} }
 
-// Latest returns the position of the next message to be published. Unlike with the zero value, a consumer without a durable
-// subscription then reads retained messages, so it can have limits and resumes after a failover.
+// Latest returns the position of the next message to be published. Latest differs from the zero Position for a consumer without a
+// durable subscription: with Latest, the consumer reads from the retained history, and so can have limits and resumes after a
+// failover.
 func Latest() Position { return Position{text: "latest", isRelative: true} }
 
 // AtTime returns the position of the first message that was stored at or after t.
@@ -182,53 +195,58 @@ func AtSequence(sequence uint64) Position { return Position{text: strconv.Format
 // String returns the position in the form of the link property posthouse:start.
 func (p Position) String() string { return cmp.Or(p.text, "latest") }
 
-// Unlimited turns off a limit, if the policy allows that. It fits every numeric field of [Limits] except
-// KeepDropped and KeepDroppedBytes, with which subscribing fails.
+// Unlimited turns off a limit, if the policy allows that. It is valid for every numeric field of [Limits] except KeepDropped and
+// KeepDroppedBytes, where Unlimited makes subscribing fail.
 const Unlimited = -1
 
-// KeepNothing is the value of Limits.KeepDropped with which no dropped message can be recovered.
+// KeepNothing is the value of [Limits.KeepDropped] that turns off the recovery of dropped messages.
 const KeepNothing = time.Millisecond
 
-// Limits bounds a durable subscription. A zero field leaves the limit to the policy, whose built-in default is given below.
-// Durations have a resolution of one millisecond.
+// Limits has the retention and delivery limits of a durable subscription. If a field is zero, the policy decides the limit. The
+// defaults below are the policy's built-in defaults. Durations have a resolution of one millisecond.
 type Limits struct {
-	// MaxMessages and MaxBytes bound the backlog: 100,000 messages and 1 GiB. Unless Overflow is Reject, MaxMessages
-	// counts only the messages that wait, and not those that a consumer has or is about to get.
+	// MaxMessages and MaxBytes limit the backlog. The defaults are 100,000 messages and 1 GiB. Unless Overflow is
+	// RejectPublishers, MaxMessages counts only the waiting messages, and not the messages that a consumer has received or is
+	// about to receive.
 	MaxMessages int64
 	MaxBytes    int64
-	// Overflow says what happens at MaxMessages or MaxBytes: DropOldest.
+	// Overflow decides what happens when the backlog reaches MaxMessages or MaxBytes. The default is DropOldest.
 	Overflow Overflow
-	// MaxAge is the age at which a message is dropped: 7 days.
+	// MaxAge is the age at which a message is dropped. The default is 7 days.
 	MaxAge time.Duration
 
-	// MaxDeliveries is the number of failed deliveries after which a message is dropped or becomes a dead letter: unlimited.
+	// MaxDeliveries is the number of failed deliveries after which a message is dropped or dead-lettered. The default is
+	// Unlimited.
 	MaxDeliveries int64
-	// RedeliveryDelay is the wait after a failed delivery: 10 ms. It doubles with each failure, up to MaxRedeliveryDelay: 5 s.
-	// With MaxDeliveries, the defaults are one prompt retry, and then 1 s, doubling to a minute.
+	// RedeliveryDelay is the backoff after a failed delivery. It doubles with each failure, up to MaxRedeliveryDelay. The
+	// defaults are 10 ms and 5 s. If MaxDeliveries is set, the default is instead one fast retry, and then a backoff that doubles
+	// from 1 s to 1 minute.
 	RedeliveryDelay    time.Duration
 	MaxRedeliveryDelay time.Duration
-	// AckTimeout is the time to settle a delivery, after which it counts as failed: unlimited.
+	// AckTimeout is how long a consumer may take to settle a delivery before the delivery counts as failed; see
+	// [Delivery.Extend]. The default is Unlimited.
 	AckTimeout time.Duration
 
-	// MaxInFlight bounds the unsettled deliveries of one consumer: 1,000.
+	// MaxInFlight limits the unsettled deliveries of each consumer. The default is 1,000.
 	MaxInFlight int64
-	// MaxActiveConsumers is the number of consumers of a shared subscription that get messages, while the others stand by:
-	// unlimited.
+	// MaxActiveConsumers is the number of consumers of a shared subscription that receive messages. Further consumers are
+	// standbys. The default is Unlimited.
 	MaxActiveConsumers int64
-	// ExpiresAfter is the time without a consumer after which the subscription is deleted: unlimited.
+	// ExpiresAfter is how long the subscription may have no consumer before it is deleted. The default is Unlimited.
 	ExpiresAfter time.Duration
 
-	// KeepDropped and KeepDroppedBytes bound the dropped messages that are kept for redelivery: 24 hours and 128 MiB.
+	// KeepDropped and KeepDroppedBytes limit how long dropped messages stay recoverable, and their total size. The defaults are
+	// 24 hours and 128 MiB.
 	KeepDropped      time.Duration
 	KeepDroppedBytes int64
 
-	// LastValue keeps only the newest message for each key: Off.
+	// LastValue keeps only the newest message for each key; see [Message.Properties]. The default is Off.
 	LastValue Switch
-	// PriorityDelivery makes a shared subscription deliver messages with a higher priority first: Off.
+	// PriorityDelivery makes a shared subscription deliver messages with a higher priority first. The default is Off.
 	PriorityDelivery Switch
 }
 
-// Switch turns a feature of a subscription on or off. The zero value leaves that to the policy.
+// Switch turns a feature of a subscription on or off. With the zero value, the policy decides.
 type Switch int64
 
 // The values of a Switch.
@@ -243,9 +261,9 @@ type Overflow string
 // The overflow modes.
 const (
 	DropOldest       Overflow = "drop-oldest"
-	DropNewest       Overflow = "drop-newest" // until the backlog is down to 90% of the limit
+	DropNewest       Overflow = "drop-newest" // drop new messages until the backlog has fallen to 90% of the limit
 	Suspend          Overflow = "suspend"     // drop new messages until an operator resumes the subscription
-	RejectPublishers Overflow = "reject"      // subscribing fails unless the policy allows this
+	RejectPublishers Overflow = "reject"      // reject new messages; subscribing fails unless the policy allows this mode
 )
 
 // limitField ties a numeric field of Limits to its link property.
@@ -253,7 +271,7 @@ type limitField struct {
 	field    string
 	property string
 	value    *int64
-	unit     int64 // the value that 1 in the property stands for, or switchUnit
+	unit     int64 // the field's value that corresponds to 1 in the property, or switchUnit
 }
 
 // switchUnit is the unit of a Switch, whose property is a boolean.
@@ -304,7 +322,7 @@ func (l *Limits) validate() error {
 		case n < Unlimited:
 			return fmt.Errorf("the field Limits.%s is negative; use a positive value, 0 for the default, or client.Unlimited", f.field)
 		case n > 0 && n < f.unit:
-			// A plain number such as 3600 compiles, and means nanoseconds.
+			// Catch a plain number such as 3600, which compiles but means nanoseconds.
 			return fmt.Errorf("the field Limits.%s is %v, which is under 1ms; write a duration such as 12 * time.Hour", f.field, time.Duration(n))
 		}
 	}
@@ -330,7 +348,7 @@ func (l *Limits) linkProperties() map[string]any {
 	return properties
 }
 
-// limitsOf returns the limits in the properties of an attach response. They are zero for a link that stores nothing.
+// limitsOf returns the limits in the properties of an attach response. The result is zero if nothing is stored for the link.
 func limitsOf(properties map[string]any) Limits {
 	var l Limits
 	overflow, isStored := properties[propOverflow].(string)

@@ -8,20 +8,20 @@ import (
 	"strings"
 )
 
-// TokenFile returns a function for [Options.Token] that reads a file at each call, such as the projected token of a
-// Kubernetes service account.
+// TokenFile returns a function for [Options.Token] that reads the token from path at each call. Use it for a token that is
+// rotated, such as the projected token of a Kubernetes service account.
 func TokenFile(path string) func(context.Context) (string, error) {
 	return func(context.Context) (string, error) {
 		text, err := os.ReadFile(path)
 		if err != nil {
-			// The path is omitted in case it is the token itself.
+			// Omit the path from the error, in case the caller has passed the token itself.
 			return "", fmt.Errorf("read the token file: %w", errors.Unwrap(err))
 		}
 		return strings.TrimSpace(string(text)), nil
 	}
 }
 
-// withToken returns options whose password is a fresh token, or o itself if the client uses no tokens.
+// withToken returns a copy of o whose Password is a fresh token. It returns o itself if Options.Token is nil.
 func (o *Options) withToken(ctx context.Context) (*Options, error) {
 	if o.Token == nil {
 		return o, nil

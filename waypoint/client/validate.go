@@ -1,7 +1,7 @@
 package client
 
-// go-amqp encodes a message later, in the publisher's goroutine, where no caller could recover from a panic. It panics on a
-// nil pointer, and overflows the stack on a value that contains itself. So a message is checked before it is queued.
+// Messages are validated before they enter the outbox, because go-amqp encodes them later, in the publisher's goroutine, where no
+// caller could recover from a panic. go-amqp panics on a nil pointer, and overflows the stack on a cyclic value.
 
 import (
 	"cmp"
@@ -34,7 +34,7 @@ func errorIf(condition bool, err error) error {
 	return nil
 }
 
-// validate names a field that cannot be sent.
+// validate returns an error that names the field if a field of m cannot be sent.
 func (m *Message) validate() error {
 	if m.Delay != 0 && m.Delay < time.Millisecond {
 		return fmt.Errorf("Message.Delay is %v; use at least 1ms, or 0 for no delay", m.Delay)
@@ -99,7 +99,8 @@ func checkProperties(field string, properties map[string]any) error {
 	return nil
 }
 
-// checkSection checks a map, a slice or a pointer, which is nil if the message lacks the section.
+// checkSection checks that a section can be encoded. section is a map, a slice or a pointer, and is nil if the message lacks the
+// section.
 func checkSection(field string, section any) error {
 	if reflect.ValueOf(section).IsNil() {
 		return nil
@@ -117,7 +118,7 @@ func fieldError(field string, err error) error {
 // maxNesting is the deepest nesting of values that a node accepts.
 const maxNesting = 128
 
-// checkValue returns an error unless go-amqp can encode value. Except for the common types, it finds out by trying.
+// checkValue returns an error unless go-amqp can encode value. Values of uncommon types are checked by a trial encoding.
 func checkValue(value any) (err error) {
 	switch v := value.(type) {
 	case nil, bool, int, int32, int64, uint32, uint64, float64, time.Time, []byte:
@@ -151,7 +152,7 @@ func isDeeperThan(v reflect.Value, levels int) bool {
 		return isDeeperThan(v.Elem(), levels-1)
 	case reflect.Map, reflect.Slice:
 		if v.Type() == reflect.TypeFor[[]byte]() {
-			return false // it may be long
+			return false // a byte slice has no nesting, and may be too long to iterate over
 		}
 		for key, element := range v.Seq2() {
 			if isDeeperThan(key, levels-1) || isDeeperThan(element, levels-1) {

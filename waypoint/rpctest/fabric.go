@@ -10,24 +10,24 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// Fabric connects nodes in memory. Initially every node can reach every other. It works under testing/synctest.
+// Fabric connects nodes in memory. Initially every node can reach every other node. A Fabric works under testing/synctest.
 type Fabric struct {
 	mu      sync.Mutex
 	closed  bool
 	nodes   map[string]*Node
 	paths   map[direction]*path
-	adverts map[string]map[string]uint64 // term by address and node
+	adverts map[string]map[string]uint64 // the advertised term, by address and then by node
 	wg      sync.WaitGroup
 }
 
 type direction struct{ from, to string }
 
-// NewFabric returns a fabric without nodes. The caller must close it.
+// NewFabric returns a Fabric without nodes. The caller must call Close.
 func NewFabric() *Fabric {
 	return &Fabric{nodes: map[string]*Node{}, paths: map[direction]*path{}, adverts: map[string]map[string]uint64{}}
 }
 
-// Node returns the named node, and creates it if it does not exist or has crashed.
+// Node returns the named node. It creates a new Node if the name is unknown or the previous Node has crashed.
 func (f *Fabric) Node(name string) *Node {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -39,7 +39,7 @@ func (f *Fabric) Node(name string) *Node {
 	return n
 }
 
-// Close stops all goroutines and waits for them.
+// Close stops the Fabric's goroutines, and waits until all have exited.
 func (f *Fabric) Close() {
 	f.mu.Lock()
 	f.closed = true
@@ -94,7 +94,7 @@ func (f *Fabric) Heal(a, b string) {
 	})
 }
 
-// Bytes returns the total size of the packets that one node has sent to another, including those that were lost.
+// Bytes returns the total size of the packets that one node has sent to another, including lost packets.
 func (f *Fabric) Bytes(from, to string) int {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -106,7 +106,8 @@ func (f *Fabric) Delay(a, b string, d time.Duration) {
 	f.change(false, both(a, b), func(p *path) { p.delay = d })
 }
 
-// Crash simulates the death of a node's process. Its packets in transit are lost and its advertisements withdrawn.
+// Crash simulates the death of a node's process. Packets in transit to and from the node are lost, and the node's advertisements
+// are withdrawn.
 func (f *Fabric) Crash(name string) {
 	f.mu.Lock()
 	n := f.nodes[name]
@@ -264,7 +265,7 @@ func (n *Node) Withdraw(address string) {
 	callAll(changed)
 }
 
-// Resolve implements rpc.Network. It ignores nodes that this one has no route to.
+// Resolve implements rpc.Network. It ignores the nodes that n has no route to.
 func (n *Node) Resolve(address string) (node string, ok bool) {
 	f := n.fabric
 	f.mu.Lock()

@@ -1,5 +1,5 @@
-// Package codec has the primitives of the hand-written encodings of session frames, shard commands and shard records:
-// varints, and byte strings and lists that are prefixed with a varint length.
+// Package codec provides the primitives for the hand-written encodings of session frames, shard commands and shard records. The
+// primitives are varints, and byte strings and lists that are prefixed with a varint length.
 package codec
 
 import (
@@ -24,14 +24,14 @@ func AppendUints(b []byte, values ...uint64) []byte {
 	return b
 }
 
-// AppendBytes appends s with its length.
+// AppendBytes appends the length of s as a varint, followed by s.
 func AppendBytes[T string | []byte](b []byte, s T) []byte {
 	return append(binary.AppendUvarint(b, uint64(len(s))), s...)
 }
 
 // Reader reads fields from untrusted bytes. The first error is sticky, and later reads return zero values.
 type Reader struct {
-	Buf []byte // unread
+	Buf []byte // the unread bytes
 	Err error
 }
 
@@ -50,7 +50,7 @@ func (r *Reader) Require(ok bool) {
 	}
 }
 
-// Finish returns the first error. Unread bytes are an error.
+// Finish returns the first error, or ErrTrailing if unread bytes remain.
 func (r *Reader) Finish() error {
 	if len(r.Buf) != 0 {
 		r.Fail(ErrTrailing)
@@ -93,8 +93,8 @@ func (r *Reader) Int() int64 {
 	return int64(v>>1) ^ -int64(v&1)
 }
 
-// Count reads the length of a list whose items take at least minSize bytes each. It fails if the list cannot fit into the
-// unread bytes, so a forged count cannot make the caller allocate more than a fixed multiple of the input.
+// Count reads the length of a list whose items take at least minSize bytes each. It fails with ErrBadCount if the list cannot fit
+// into the unread bytes, so that a forged count cannot make the caller allocate more than a fixed multiple of the input.
 func (r *Reader) Count(minSize int) int {
 	v := r.Uint()
 	if v > uint64(len(r.Buf)/minSize) {
@@ -104,7 +104,7 @@ func (r *Reader) Count(minSize int) int {
 	return int(v)
 }
 
-// Bytes reads a length-prefixed byte string. The result aliases the input, and is nil if it is empty.
+// Bytes reads a length-prefixed byte string. The result aliases the input, and is nil for an empty string.
 func (r *Reader) Bytes() []byte {
 	n := r.Uint()
 	if n > uint64(len(r.Buf)) {

@@ -2,7 +2,7 @@ package codec
 
 import "github.com/posthouse/posthouse/router/common/model"
 
-// AppendStamp appends a stamp with its length.
+// AppendStamp appends a stamp as a length-prefixed byte string.
 func AppendStamp(b []byte, s *model.Stamp) []byte {
 	var scratch [64]byte
 	return AppendBytes(b, s.Append(scratch[:0]))
@@ -35,7 +35,7 @@ func (r *Reader) Origin() model.Origin {
 	return o
 }
 
-// AppendStrings appends a list with its length.
+// AppendStrings appends the number of strings, followed by each string with a length prefix.
 func AppendStrings(b []byte, list []string) []byte {
 	b = AppendUints(b, uint64(len(list)))
 	for _, s := range list {

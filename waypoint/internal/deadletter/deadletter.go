@@ -1,5 +1,6 @@
-// Package deadletter adds, reads and removes the message annotation that marks a dead letter: a message that a
-// subscription has dropped because it was rejected, reached max-deliveries or expired.
+// Package deadletter adds, reads and removes the message annotation that marks a dead letter. A dead letter is a message that was
+// moved from a subscription to a dead-letter queue, for example because the message was rejected, reached max-deliveries or
+// expired.
 package deadletter
 
 import (
@@ -15,12 +16,12 @@ const Annotation amqp.Symbol = "x-opt-posthouse-dead-letter"
 
 // Origin describes where a dead letter comes from and why it was dropped.
 type Origin struct {
-	Reason       string // "rejected", "max-deliveries" or "expired"
-	Error        string // the error with which the subscriber rejected it or last failed it, if any
+	Reason       string // "rejected", "max-deliveries", "expired", "max-age" or "operator"
+	Error        string // the error of the subscriber's rejection or of the last failed delivery, if any
 	Address      string // the address that the message was published to
 	Shard        uint32 // the shard of that address
-	Sequence     uint64 // the message's seq in that shard
-	Subscription string // the name of the subscription that dropped it
+	Sequence     uint64 // the message's sequence number in that shard
+	Subscription string // the name of the subscription that dropped the message
 	Owner        string // the subscription's owner
 	ID           uint64 // the subscription's ID
 	Deliveries   uint32 // the number of failed deliveries
@@ -32,27 +33,27 @@ type Origin struct {
 // ErrNotDeadLetter is returned for a message that does not have the annotation.
 var ErrNotDeadLetter = errors.New("the message is not a dead letter")
 
-// Wrap turns an encoded message, or the head of a large one, into a dead letter. It appends the changed sections to b
-// and returns them as head; body is the unchanged remainder and aliases message. changes are applied to the message
-// annotations first.
+// Wrap turns an encoded message, or the head of a large message, into a dead letter. The dead letter is head followed by body:
+// head is b with the changed sections appended, and body is the unchanged remainder, which aliases message. changes are applied
+// to the message annotations before Annotation is added.
 //
-// A dead letter neither expires nor waits, here or in a client: the ttl and the absolute-expiry-time move into the
-// annotation, and a delivery delay is removed.
+// A dead letter must not expire or be delayed, either in the cluster or in a client. So Wrap moves the ttl and the
+// absolute-expiry-time into the annotation, and removes any delivery delay.
 func Wrap(b, message []byte, changes []amqp.Change, origin Origin) (head, body []byte, err error) {
 	s, h, err := scan(message)
 	if err != nil {
 		return nil, nil, err
 	}
-	// A message without a header gets none, or it could be too large for its subscription when it is requeued.
+	// Do not add a header to a message that has none. The larger message might not fit into its subscription when it is requeued.
 	var edit amqp.Edit
 	if h.TTL.Set {
 		origin.TTL = h.TTL.Value
 		h.TTL = amqp.DefaultHeader().TTL
 		edit.Header = &h
 	}
-	expiry, _ := s.Property(amqp.PropertyAbsoluteExpiryTime) // malformed properties stay as they are
+	expiry, _ := s.Property(amqp.PropertyAbsoluteExpiryTime) // malformed properties are left unchanged
 	at, expires := expiry.Timestamp()
-	expires = expires && at > 0 // some clients send 0 for none
+	expires = expires && at > 0 // some clients send 0 to mean no expiry
 	if expires {
 		origin.ExpiryTime = time.UnixMilli(at).UTC()
 	}
@@ -61,18 +62,19 @@ func Wrap(b, message []byte, changes []amqp.Change, origin Origin) (head, body [
 	if head, err = edit.AppendHead(b, s); err != nil || !expires {
 		return head, s.Tail(), err
 	}
-	// The expiry time is in the properties, so they become part of the head too.
+	// The expiry time is in the properties section, so that section changes and becomes part of head too.
 	return withExpiryTime(head, s, nil)
 }
 
-// withExpiryTime appends the properties of s to b with another absolute-expiry-time, and returns what follows them as body.
+// withExpiryTime appends the properties section of s to b, with the absolute-expiry-time replaced by at. body is the part of the
+// message that follows the properties.
 func withExpiryTime(b []byte, s *amqp.Sections, at amqp.Raw) (head, body []byte, err error) {
 	head, err = s.AppendPropertiesWith(b, amqp.PropertyAbsoluteExpiryTime, at)
 	return head, s.Tail()[len(s.Bytes(amqp.SectionProperties)):], err
 }
 
-// Unwrap reverses Wrap: it removes the annotation and restores the ttl. It restores the absolute-expiry-time only if
-// that is after now, since the message would otherwise expire again at once.
+// Unwrap reverses Wrap: it removes the annotation and restores the ttl. The absolute-expiry-time is restored only if it is after
+// now, because the message would otherwise expire again at once.
 func Unwrap(b, message []byte, now time.Time) (origin Origin, head, body []byte, err error) {
 	s, h, err := scan(message)
 	if err != nil {
@@ -94,7 +96,7 @@ func Unwrap(b, message []byte, now time.Time) (origin Origin, head, body []byte,
 	return origin, head, body, err
 }
 
-// Read returns the origin of an encoded dead letter, of which the head is enough. It returns ErrNotDeadLetter for any
+// Read returns the origin of an encoded dead letter. The head of the message is sufficient. Read returns ErrNotDeadLetter for any
 // other message.
 func Read(message []byte) (Origin, error) {
 	s, _, err := scan(message)

@@ -21,31 +21,32 @@ const (
 // Source says where an issuer's keys come from.
 type Source struct {
 	URL string
-	CA  string // PEM; empty for the system's roots
+	CA  string // the CA certificates as PEM; empty for the system's roots
 }
 
 func sourceOf(i *auth.Issuer) Source { return Source{URL: i.URL, CA: i.CA} }
 
-// Supplies reports whether an issuer, which may be nil, gets its keys from s.
+// Supplies reports whether issuer i gets its keys from s. i may be nil.
 func (s Source) Supplies(i *auth.Issuer) bool { return i != nil && !i.StaticKeys && sourceOf(i) == s }
 
-// Published is what an issuer says about itself.
+// Published holds the keys and endpoints that an issuer publishes.
 type Published struct {
 	Keys auth.KeySet // not empty
-	// The endpoints are empty unless both use HTTPS. Kubernetes has none.
+	// The endpoints are empty unless both use HTTPS. A Kubernetes issuer has no such endpoints.
 	AuthorizationEndpoint, TokenEndpoint string
 }
 
 // Client reads what issuers publish (OpenID Connect Discovery 1.0, section 4).
 type Client struct {
-	// ServiceAccountDir, if set, holds the files token and ca.crt of a Kubernetes service account. They are read for each
-	// fetch, and used only for the issuer of that token.
+	// ServiceAccountDir, if set, holds the files token and ca.crt of a Kubernetes service account. The files are reread for each
+	// fetch that needs them, and are used only for the issuer of that token.
 	ServiceAccountDir string
 }
 
 // Fetch returns an issuer's keys and endpoints. It uses only HTTPS, and follows no redirects.
 func (c Client) Fetch(ctx context.Context, from Source) (Published, error) {
-	// The account comes second: at EKS, GKE and AKS, its issuer is a public server that the account's CA does not verify.
+	// Try without the service account first. On EKS, GKE and AKS, the account's issuer is a public server whose certificate the
+	// account's CA does not verify.
 	published, anonymousErr := discover(ctx, from, "")
 	if anonymousErr == nil {
 		return published, nil
@@ -57,7 +58,8 @@ func (c Client) Fetch(ctx context.Context, from Source) (Published, error) {
 	if token == "" {
 		return Published{}, anonymousErr
 	}
-	// The cluster's state must not decide who may receive the node's token.
+	// Trust only the service account's CA. A CA from the cluster's replicated state must not decide who receives the node's
+	// token.
 	from.CA = ca
 	if published, err = discover(ctx, from, token); err != nil {
 		return Published{}, fmt.Errorf("with the token and the CA of auth.service-account-dir: %w; without them: %w", err, anonymousErr)
@@ -65,7 +67,8 @@ func (c Client) Fetch(ctx context.Context, from Source) (Published, error) {
 	return published, nil
 }
 
-// serviceAccountAt returns the node's token and CA if the token is from the given issuer, and otherwise empty strings.
+// serviceAccountAt returns the token and CA of the node's service account if the token is from the given issuer. Otherwise it
+// returns empty strings.
 func (c Client) serviceAccountAt(issuerURL string) (token, ca string, err error) {
 	if c.ServiceAccountDir == "" {
 		return "", "", nil
@@ -108,7 +111,8 @@ func discover(ctx context.Context, from Source, token string) (p Published, _ er
 		return p, fmt.Errorf("the issuer's jwks_uri %.200q is not an https URL; correct it, or give keys in the manifest", document.Keys)
 	}
 
-	// The token goes here too. The issuer has named this URL, and Kubernetes uses another host name for it.
+	// Send the token to the keys' URL too, even on another host. The issuer itself has named this URL, and Kubernetes serves the
+	// keys under another host name.
 	if body, err = get(ctx, transport, document.Keys, token); err != nil {
 		return p, fmt.Errorf("get %.200q: %w", document.Keys, err)
 	}

@@ -1,10 +1,14 @@
 // Package issuers keeps the signing keys of token issuers up to date.
 //
-// Meta's leader fetches them, and commits them to the auth.State when they change. So every node verifies tokens locally,
-// also while the issuer is down. If each node fetched for itself, an edge would need a path to the issuer, and a login
-// would wait for the network.
+// The leader of the meta group fetches each issuer's keys every 5 minutes, and commits them to the auth.State when they change.
+// Every node can therefore verify tokens locally, even while the issuer is down. If each node fetched the keys itself, an edge
+// would need a network path to the issuer, and a login would wait for the network.
 //
-// The outcome of a fetch stays in the leader's memory, because each commit sends the whole State to every router.
+// A token with an unknown key may mean that the issuer has rotated its keys. The node that sees the token notifies the leader
+// (ReportUnknownKeys), and the leader fetches early, but at most once every 10 seconds.
+//
+// The time and the error of the latest fetch stay in the leader's memory, because each commit sends the whole State to every
+// router.
 package issuers
 
 import (
@@ -23,22 +27,23 @@ import (
 
 const (
 	refreshInterval = 5 * time.Minute
-	// retryInterval follows a failure. It also separates the fetches for unknown keys, which anyone can cause.
+	// retryInterval is the pause after a failed fetch. It is also the minimum time between fetches for unknown keys, which anyone
+	// can trigger with a forged token.
 	retryInterval = 10 * time.Second
 	fetchTimeout  = 10 * time.Second
 )
 
 // Config configures a Fetcher. All fields are required.
 type Config struct {
-	Guard *auth.Guard // names the issuers
+	Guard *auth.Guard // provides the list of issuers
 	Fetch func(context.Context, Source) (Published, error)
-	// Commit stores what was fetched for the named issuer, unless that changes nothing or its source is now another.
+	// Commit stores p for the named issuer. It does nothing if p is already stored, or if the issuer's source is no longer from.
 	Commit func(ctx context.Context, name string, from Source, p Published) error
 	Logger *slog.Logger
 }
 
-// Fetcher runs one goroutine for each issuer while this node leads meta, so that an issuer that hangs delays no other.
-// It is a prometheus.Collector, and safe for concurrent use.
+// Fetcher fetches the issuers' keys while this node leads the meta group. Each issuer has its own goroutine, so that an issuer
+// that hangs does not delay the others. Fetcher is a prometheus.Collector, and is safe for concurrent use.
 type Fetcher struct {
 	cfg     Config
 	running sync.WaitGroup
@@ -56,19 +61,19 @@ type worker struct {
 	unknownKey chan struct{}
 	stop       context.CancelFunc
 
-	// Fetcher.mu guards these.
+	// Fetcher.mu guards the fields below.
 	succeeded time.Time
 	failure   string // empty if the latest attempt has succeeded
 }
 
-// NewFetcher returns a Fetcher that does not lead.
+// NewFetcher returns a Fetcher that is idle until Lead(true) is called.
 func NewFetcher(cfg Config) *Fetcher {
 	f := &Fetcher{cfg: cfg, workers: map[string]*worker{}}
 	cfg.Guard.Watch(f.reconcile)
 	return f
 }
 
-// Lead starts fetching, or stops it and waits for the goroutines. Calls must not overlap.
+// Lead starts fetching if leads is true. Otherwise it stops fetching, and waits for the goroutines. Calls must not overlap.
 func (f *Fetcher) Lead(leads bool) {
 	f.mu.Lock()
 	f.leads = leads
@@ -105,7 +110,7 @@ func (f *Fetcher) reconcile() {
 }
 
 func (f *Fetcher) run(ctx context.Context, w *worker) {
-	var nextRequest time.Time // when an unknown key may cause a fetch again
+	var nextRequest time.Time // the earliest time at which an unknown key may trigger another fetch
 	for ctx.Err() == nil {
 		err := f.fetchAndCommit(ctx, w)
 		if ctx.Err() != nil {
@@ -120,7 +125,8 @@ func (f *Fetcher) run(ctx context.Context, w *worker) {
 		case <-ctx.Done():
 		case <-time.After(refreshInterval):
 		case <-w.unknownKey:
-			// An early request waits. If it were dropped, forged tokens could hide a real rotation.
+			// Delay an early request instead of dropping it. Otherwise forged tokens could suppress the request for a real key
+			// rotation.
 			tick.Sleep(ctx, time.Until(nextRequest))
 			nextRequest = time.Now().Add(retryInterval)
 		}
@@ -148,7 +154,7 @@ func (f *Fetcher) record(w *worker, err error) {
 		w.succeeded = time.Now()
 		w.failure = ""
 	} else {
-		// The text may quote the issuer. Converting it to runes makes it valid UTF-8, which protobuf requires.
+		// The error may quote the issuer's response. The conversion to runes makes the text valid UTF-8, which protobuf requires.
 		w.failure = string([]rune(fmt.Sprintf("%.1000s", err)))
 	}
 	f.mu.Unlock()
@@ -160,7 +166,7 @@ func (f *Fetcher) record(w *worker, err error) {
 	}
 }
 
-// Refresh fetches the keys of the named issuers soon. It does not block.
+// Refresh requests an early fetch of the named issuers' keys, subject to retryInterval. It does not block.
 func (f *Fetcher) Refresh(names []string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -171,7 +177,8 @@ func (f *Fetcher) Refresh(names []string) {
 	}
 }
 
-// Fetches returns the outcomes since this node began to lead. The caller owns the result.
+// Fetches returns each issuer's latest error and the time of the latest successful fetch, since this node became the leader. The
+// caller owns the result.
 func (f *Fetcher) Fetches() *pb.KeyFetchesResponse {
 	f.mu.Lock()
 	defer f.mu.Unlock()

@@ -11,10 +11,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// ReportUnknownKeys tells meta's leader, at most once a second, which issuers' tokens had keys that guard does not know.
-// Every node runs it, also an edge. It returns when ctx is done.
+// ReportUnknownKeys asks the leader of the meta group to refresh an issuer's keys when guard sees a token with an unknown key. It
+// sends at most one report per second, and returns when ctx is done. Every node runs ReportUnknownKeys, including edges.
 func ReportUnknownKeys(ctx context.Context, guard *auth.Guard, leaders rpc.Caller) {
-	var pending sync.Map // its keys are names of issuers
+	var pending sync.Map // the set of issuer names to report
 	wake := make(chan struct{}, 1)
 	guard.OnUnknownKey(func(issuer string) {
 		pending.Store(issuer, nil)
@@ -32,9 +32,9 @@ func ReportUnknownKeys(ctx context.Context, guard *auth.Guard, leaders rpc.Calle
 			req.Issuers = append(req.Issuers, issuer.(string))
 		}
 		if len(req.Issuers) == 0 {
-			continue // the previous report has taken the name
+			continue // the previous report already included the issuer
 		}
-		// After a failure, the client's next attempt to log in causes another report.
+		// A failed call needs no retry, because the client's next attempt to log in causes another report.
 		_, _ = leaders.CallLeader(ctx, rpc.MetaGroup, req)
 		tick.Sleep(ctx, time.Second)
 	}

@@ -9,11 +9,11 @@ import (
 	"github.com/posthouse/posthouse/raft"
 )
 
-// Epoch is one uninterrupted period of leadership. It ends when the replica loses the leadership, and also when a
-// proposal fails: the leader then no longer knows what was applied and has to start over like a new leader.
+// Epoch is one uninterrupted period of leadership. An epoch ends when the replica loses the leadership. It also ends when a
+// proposal fails, because the leader then no longer knows what was applied, and must rebuild its State like a new leader.
 //
-// Term, Started, Context, Post, PostOr and NotLeader are safe for concurrent use. All other methods must be called on the
-// loop's goroutine.
+// Term, Started, Context, Post, PostOr and NotLeader are safe for concurrent use. All other methods must be called on the loop's
+// goroutine.
 type Epoch struct {
 	loop    *Loop
 	term    uint64
@@ -28,8 +28,8 @@ type Epoch struct {
 
 	// The proposal in flight.
 	data    []byte
-	applied func(result any) // nil if there is none
-	retryAt time.Time        // when to propose it again; zero unless Raft was overloaded
+	applied func(result any) // nil if no proposal is in flight
+	retryAt time.Time        // when to retry the proposal; zero unless Raft was overloaded
 }
 
 // Term returns the Raft term. Several epochs may share one term.
@@ -41,10 +41,10 @@ func (e *Epoch) Started() time.Time { return e.started }
 // Context returns a context that is canceled when the epoch ends.
 func (e *Epoch) Context() context.Context { return e.ctx }
 
-// Now returns the local time as read before the posted functions ran, or before State.Step was called.
+// Now returns the cached local time, which the loop updates before running the posted functions and before calling State.Step.
 func (e *Epoch) Now() time.Time { return e.now }
 
-// NotLeader returns the *rpc.NotLeaderError for a request that the end of the epoch has cut short.
+// NotLeader returns the *rpc.NotLeaderError for a request that was interrupted by the end of the epoch.
 func (e *Epoch) NotLeader() error { return e.loop.notLeaderError() }
 
 // Post runs f on the loop's goroutine, unless the epoch has ended by then. It never blocks.
@@ -56,7 +56,8 @@ func (e *Epoch) Post(f func()) {
 	})
 }
 
-// PostOr is like Post, but calls ended if it does not call f.
+// PostOr is like Post, but calls ended instead of f if the epoch has ended. If the loop is closed, ended runs on the caller's
+// goroutine.
 func (e *Epoch) PostOr(f, ended func()) {
 	queued := e.loop.inbox.put(func() {
 		if e.ended {
@@ -74,7 +75,7 @@ func (e *Epoch) PostOr(f, ended func()) {
 // canceled and must not wait for the loop.
 func (e *Epoch) Go(f func()) { e.wg.Go(f) }
 
-// End ends the epoch. The next one begins when Raft reports a new Leadership.Epoch.
+// End ends the epoch. The next epoch begins when Raft reports a new Leadership.Epoch.
 func (e *Epoch) End(reason string) {
 	if !e.ended {
 		e.loop.endEpoch(reason)
@@ -85,7 +86,7 @@ func (e *Epoch) End(reason string) {
 func (e *Epoch) Restart(reason string) {
 	if !e.ended {
 		e.loop.endEpoch(reason)
-		e.loop.lastID-- // so that the same leadership begins again
+		e.loop.lastID-- // lets followLeadership begin an epoch for the same Leadership.Epoch
 		e.loop.inbox.put(e.loop.followLeadership)
 	}
 }
@@ -125,7 +126,7 @@ func (e *Epoch) proposalDone(result any, err error) {
 		// The command may or may not be committed, so the state in memory can no longer be trusted.
 		e.End("proposal failed: " + err.Error())
 	default:
-		// The proposal is cleared before the callback, which may propose again.
+		// Clear the proposal before calling applied, which may propose again.
 		applied := e.applied
 		e.data = nil
 		e.applied = nil

@@ -6,8 +6,8 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// inbox is a queue of functions for the loop's goroutine. It is unbounded so that posting never blocks; the senders
-// bound it, for example by flow control or by having one request outstanding.
+// inbox is a queue of functions for the loop's goroutine. The queue is unbounded so that posting never blocks. The senders must
+// limit what they post, for example by flow control or by having only one request outstanding.
 type inbox struct {
 	ready chan struct{} // holds a token while the queue may be non-empty
 

@@ -1,13 +1,14 @@
-// Package loop runs the single-threaded event loop of a Raft group's leader. The shard leader and the meta leader both
-// use it.
+// Package loop runs the single-threaded event loop of a Raft group's leader. The shard leader and the meta leader both use this
+// package.
 //
-// A Loop exists on every replica and sleeps until the replica becomes the leader. It then starts an Epoch and asks its
-// user for a State, which holds everything that the leader keeps in memory. The State is built from the applied state
+// A Loop exists on every replica, and sleeps until the replica becomes the leader. The Loop then starts an Epoch, and calls
+// Config.Begin for a State, which holds everything that the leader keeps in memory. The State is built from the applied state
 // machine and is discarded when the epoch ends, so a leader never builds on a decision that may not have been committed.
 //
-// Each iteration runs the functions that other goroutines have posted, in order, and then calls State.Step. At most one
-// proposal is in flight, so the state machine that Step reads between two proposals is the one that the next proposal
-// will be applied to. Work that arrives during a proposal is batched into the next one.
+// Each iteration runs the functions that other goroutines have posted, in order, and then calls State.Step. At most one proposal
+// is in flight, so the next proposal is applied to exactly the state that Step has read between the two proposals. Work that
+// arrives in the meantime is batched: if 50 requests arrive while a proposal is being replicated, Step can put all 50 into the
+// next proposal.
 package loop
 
 import (
@@ -26,7 +27,7 @@ type Proposer interface {
 	Propose(epoch uint64, data []byte, done func(result any, err error))
 }
 
-// State is a leader's in-memory state for one epoch. Its methods run on the loop's goroutine.
+// State is a leader's in-memory state for one epoch. The methods run on the loop's goroutine.
 type State interface {
 	// Step does the work that is due and returns how long the loop may sleep if nothing is posted. If the result is not
 	// positive, the next iteration starts at once.
@@ -54,9 +55,9 @@ func EndLevel(reason string) slog.Level {
 // Config configures a Loop.
 type Config struct {
 	Raft Proposer
-	// Begin builds the state of a new epoch. It runs on the loop's goroutine. It may propose, but must not end the epoch.
+	// Begin builds the State of a new epoch, on the loop's goroutine. Begin may propose, but must not end the epoch.
 	Begin func(*Epoch) State
-	// TestHook, if set, is called with "loop" before each iteration. Tests block in it.
+	// TestHook, if set, is called with "loop" before each iteration. Tests block in the hook to pause the loop.
 	TestHook func(step string)
 }
 
@@ -67,15 +68,15 @@ type Loop struct {
 	stopped   chan struct{} // closed when the goroutine has exited
 	closeOnce sync.Once
 
-	iteration, proposal Stopwatch // for Busy
+	iteration, proposal Stopwatch // time the current iteration and proposal, for Busy
 
 	mu struct {
 		sync.Mutex
-		leadership raft.Leadership // the latest report
+		leadership raft.Leadership // the latest report to Lead
 		posted     bool            // followLeadership is in the inbox
 	}
 
-	// Owned by the goroutine.
+	// The loop's goroutine owns the fields below.
 	epoch   *Epoch // nil while this replica is not the leader
 	state   State
 	lastID  uint64 // the highest Leadership.Epoch that has begun
@@ -89,7 +90,7 @@ func New(cfg Config) *Loop {
 	return l
 }
 
-// Lead reports a change of leadership; pass it to raft.Group.Watch. It never blocks.
+// Lead reports a change of leadership, and never blocks. Register Lead as the callback of raft.Group.Watch.
 func (l *Loop) Lead(leadership raft.Leadership) {
 	l.mu.Lock()
 	l.mu.leadership = leadership
@@ -102,8 +103,8 @@ func (l *Loop) Lead(leadership raft.Leadership) {
 	}
 }
 
-// Do runs f with the current state on the loop's goroutine. If the replica is not the leader by then, or the loop is
-// closed, it calls notLeader instead, with an *rpc.NotLeaderError. Exactly one of the two is called. Do never blocks.
+// Do runs f with the current State on the loop's goroutine. If the replica is not the leader by then, or the loop is closed, Do
+// calls notLeader instead, with an *rpc.NotLeaderError. Exactly one of the two functions is called. Do never blocks.
 func (l *Loop) Do(f func(State), notLeader func(error)) {
 	queued := l.inbox.put(func() {
 		if l.epoch == nil {
@@ -117,7 +118,7 @@ func (l *Loop) Do(f func(State), notLeader func(error)) {
 	}
 }
 
-// Busy returns the age of the oldest unfinished work: an iteration or a proposal. It never blocks.
+// Busy returns how long the current iteration or the proposal in flight has been running, whichever is longer. It never blocks.
 func (l *Loop) Busy() time.Duration { return max(l.iteration.Elapsed(), l.proposal.Elapsed()) }
 
 // Close ends the current epoch, if any, and waits for the goroutine to exit. It may be called more than once.
@@ -152,7 +153,7 @@ func (l *Loop) run() {
 		}
 		sleep := l.step()
 		if sleep <= 0 {
-			// Step has more work. The posted functions get their turn first.
+			// Step has more work, so do not sleep. Newly posted functions still run before the next Step.
 			continue
 		}
 		l.iteration.Stop()
@@ -191,12 +192,12 @@ func (l *Loop) followLeadership() {
 	if l.closing {
 		return // shutDown runs the remaining functions, and they must not begin an epoch
 	}
-	// Reports are merged, so a different ID may be the only sign that the leadership was lost and regained.
+	// Reports are coalesced, so a different Leadership.Epoch may be the only sign that the leadership was lost and regained.
 	if l.epoch != nil && (!leadership.Leader || leadership.Epoch != l.epoch.id) {
 		l.endEpoch(reasonNotLeader)
 	}
-	// Each leadership begins only once, unless Restart lowers lastID. After a failed proposal the report may still be
-	// the old one, and the loop must wait until Raft reports a new epoch.
+	// Begin only one epoch for each Leadership.Epoch, unless Restart lowers lastID. After a failed proposal, the latest report
+	// may be stale, and the loop must wait until Raft reports a new Leadership.Epoch.
 	if l.epoch == nil && leadership.Leader && leadership.Epoch > l.lastID {
 		l.lastID = leadership.Epoch
 		now := time.Now()
@@ -221,7 +222,7 @@ func (l *Loop) endEpoch(reason string) {
 	e.wg.Wait()
 }
 
-// notLeaderError names the leader if it is known and is another node.
+// notLeaderError returns an *rpc.NotLeaderError, which names the leader if another node is known to lead.
 func (l *Loop) notLeaderError() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()

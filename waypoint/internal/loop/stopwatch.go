@@ -13,10 +13,10 @@ type Stopwatch struct {
 
 var stopwatchEpoch = time.Now()
 
-// Start starts timing from zero. It sets the lowest bit, because a stored 0 means stopped.
+// Start starts timing from zero. The stored time has its lowest bit set, because 0 means stopped.
 func (s *Stopwatch) Start() { s.started.Store(int64(time.Since(stopwatchEpoch)) | 1) }
 
-// Stop ends the step.
+// Stop stops timing, so that Elapsed returns 0.
 func (s *Stopwatch) Stop() { s.started.Store(0) }
 
 // Elapsed returns the duration of the current step, or 0 if there is none.

@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// CheckEdit returns an *rpc.Error unless the policy and the kind of subscription allow an edit. requested has the limits that
+// CheckEdit returns an *rpc.Error unless the policy and the kind of subscription allow an edit. requested holds the limits that
 // the operator and the client have set.
 func CheckEdit(policy *model.Policy, s *pb.SubscriptionInfo, requested model.Limits, in *pb.EditSubscriptionRequest) error {
 	refuse := func(format string, args ...any) error {
@@ -37,7 +37,7 @@ func CheckEdit(policy *model.Policy, s *pb.SubscriptionInfo, requested model.Lim
 	}
 	var addedBindings []string
 	for element := range model.Elements(in.Address) {
-		// Unbinding must always be possible, so only new bindings count.
+		// Unbinding must always be possible, so only new bindings are checked.
 		isNew := !model.IsUnbound(element) && !model.AnyElement(s.Address, func(old string) bool { return old == element })
 		if !s.Bound || !isNew {
 			continue
@@ -52,9 +52,12 @@ func CheckEdit(policy *model.Policy, s *pb.SubscriptionInfo, requested model.Lim
 			limits, _ := resolveFor(policy, bindings, requested, limitsKindOf(s))
 			return limits.Overflow == model.OverflowReject
 		}
-		// The present mode counts even if the queue has no binding left, because the queue may still hold jobs. The new bindings
-		// count, so that the result does not depend on the order in which a client binds. And the request counts, because a queue
-		// loses the mode with its last binding if the rule covers only that binding's key.
+		// The queue is expected to reject on overflow if any of these has the mode reject:
+		//
+		//   - The current bindings, even if no binding is left, because the queue may still hold jobs.
+		//   - The new bindings, so that the result does not depend on the order in which a client binds.
+		//   - The requested limits, because a queue loses the mode with its last binding if the policy's rule covers only that
+		//     binding's key.
 		expectsReject := rejectsWith(s.Address) || rejectsWith(model.JoinList(addedBindings)) || requested.Overflow == model.OverflowReject
 		if expectsReject && !rejectsWith(in.Address) {
 			return errEndsReject(s.Name, in.Address)
@@ -71,14 +74,16 @@ func CheckEdit(policy *model.Policy, s *pb.SubscriptionInfo, requested model.Lim
 	return nil
 }
 
-// loweredByMove describes the limits that are lower at another address, under its rule of the policy. An edit must not drop messages.
+// loweredByMove describes the limits that the policy would lower if a subscription moved between the addresses from and to. The
+// result is empty if there are none. Callers refuse a move that lowers limits, because an edit must not drop messages.
 func loweredByMove(policy *model.Policy, from, to string, requested model.Limits) string {
 	before, _ := policy.Resolve(from, requested)
 	after, _ := policy.Resolve(to, requested)
 	return before.LoweredBy(after)
 }
 
-// checkPendingEdit refuses a policy or requested limits with which the end of an edit in progress would lower the limits of s.
+// checkPendingEdit validates a new policy, or newly requested limits, while s is being moved to another address. It refuses the
+// change if the limits of s would then be lower at the new address than at the old address.
 func (s *Subscription) checkPendingEdit(policy *model.Policy, requested model.Limits) error {
 	if s.Pending == nil || s.State == Removing || s.Identity.Bound {
 		return nil
@@ -90,8 +95,8 @@ func (s *Subscription) checkPendingEdit(policy *model.Policy, requested model.Li
 	return nil
 }
 
-// edit takes the next step of a request to edit a subscription. It reads the state afresh each time, so a request that is
-// repeated after a leader change continues where the first one stopped.
+// edit takes the next step of a request to edit a subscription. Each step is derived from the current state, so a request that is
+// retried after a leader change continues where the first attempt stopped.
 func (as *adminService) edit(q *request, in *pb.EditSubscriptionRequest) {
 	if q.answered {
 		return
@@ -123,7 +128,7 @@ func (as *adminService) edit(q *request, in *pb.EditSubscriptionRequest) {
 	case in.DryRun:
 		q.respond(as.info(s))
 	case in.Shared && !s.Identity.Shared:
-		// This comes last, because it can be neither refused nor undone.
+		// Sharing is the last step, because it can be neither refused nor undone.
 		as.proposer.add(&pb.MetaShare{Id: s.ID}, func(outcome) {
 			as.lifecycle.advance(s.ID)
 			retry()
@@ -133,7 +138,7 @@ func (as *adminService) edit(q *request, in *pb.EditSubscriptionRequest) {
 	}
 }
 
-// admitRebind begins a rebind if there is room for the new view beside the old one.
+// admitRebind begins a rebind (a change of address or selector) if the quotas have room for both the old view and the new view.
 func (as *adminService) admitRebind(q *request, s *Subscription, in *pb.EditSubscriptionRequest, retry func()) {
 	o := &pb.MetaBeginRebind{Id: s.ID, Address: in.Address, Selector: in.Selector, Version: s.Revision.GetVersion() + 1}
 	target := s.rebound(o)
@@ -146,7 +151,7 @@ func (as *adminService) admitRebind(q *request, s *Subscription, in *pb.EditSubs
 		q.fail(rpc.Errorf(amqp.ErrCondResourceLimitExceeded, "subscription %q cannot remember more than %d earlier selectors "+
 			"and removed addresses, which its consumers may still ask for; create another subscription", s.Name(), maxFormer))
 	case refusal != nil && !as.quotas.isExact():
-		// The ledger may count a pending operation twice.
+		// The ledger may be counting a pending operation twice, so retry when the ledger is exact.
 		as.fairQueue.afterCommand(q, retry)
 	case refusal != nil:
 		q.fail(errRefused(refusal))

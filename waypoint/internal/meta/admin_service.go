@@ -45,12 +45,12 @@ func (as *adminService) create(q *request, in *pb.CreateSubscriptionRequest) {
 	as.continueCreate(q, c, in.DryRun, 0)
 }
 
-// newCreation validates an operator's request for a subscription, and returns the operation that creates it.
+// newCreation validates an operator's request for a subscription, and returns the operation that creates the subscription.
 func newCreation(policy *model.Policy, in *pb.CreateSubscriptionRequest) (*pb.MetaCreate, error) {
 	i := &pb.Identity{Owner: in.Owner, Name: in.Name, Shared: in.Shared}
 	terminus := in.Terminus
 	if terminus.GetDurable() == 0 && terminus.GetExpiryPolicy() == "" {
-		// By the AMQP defaults the subscription would expire before its first link could attach.
+		// With the AMQP defaults, the subscription would expire before its first link could attach.
 		terminus = neverExpiring(terminus)
 	}
 	if in.Name == "" {
@@ -79,7 +79,8 @@ func newCreation(policy *model.Policy, in *pb.CreateSubscriptionRequest) (*pb.Me
 	}, nil
 }
 
-// continueCreate takes the next step of a create request. awaited is the subscription that the request last waited for.
+// continueCreate takes the next step of a create request. awaited is the ID of the subscription that the request last waited for,
+// or 0.
 func (as *adminService) continueCreate(q *request, c *pb.MetaCreate, dryRun bool, awaited uint64) {
 	if q.answered {
 		return
@@ -95,7 +96,7 @@ func (as *adminService) continueCreate(q *request, c *pb.MetaCreate, dryRun bool
 	}
 	current, replacement := as.machine.find(c.Identity)
 	if replacement != nil {
-		// The replacement is about to take the name, so the request is compared with it.
+		// The replacement is about to take the name, so compare the request with the replacement.
 		current = replacement
 	}
 	switch {
@@ -107,12 +108,13 @@ func (as *adminService) continueCreate(q *request, c *pb.MetaCreate, dryRun bool
 		retry := func() { as.continueCreate(q, c, dryRun, awaited) }
 		strict := rpc.Limits(c.OperatorLimits).MaxBytes != 0 // an explicit max-bytes is granted in full or refused
 		if dryRun {
-			// admit could purge a deleted subscription to make room.
+			// A dry run must not call admit, which could purge a deleted subscription to make room.
 			if _, ok := as.admission.admitToCaps(q, newSubscription(c), strict, retry); ok {
 				q.respond(nil)
 			}
 		} else if as.admission.admit(q, c, strict, retry) {
-			// Every outcome leads back here. If a concurrent request has won the name, the cases below compare the two.
+			// Call continueCreate again whatever the outcome. If a concurrent request has taken the name, the cases below compare
+			// this request with the existing subscription.
 			as.lifecycle.create(c, func(out outcome) { as.continueCreate(q, c, dryRun, out.id) })
 		}
 	case current.Identity.Shared != c.Identity.Shared || current.Identity.Volatile:
@@ -135,7 +137,8 @@ func (as *adminService) continueCreate(q *request, c *pb.MetaCreate, dryRun bool
 	}
 }
 
-// resolve returns the one subscription that an operator's reference selects.
+// resolve returns the subscription that an operator's reference selects. It returns an error if there is no match or several
+// matches.
 func (as *adminService) resolve(ref *pb.SubscriptionRef) (*Subscription, error) {
 	ref = cmp.Or(ref, new(pb.SubscriptionRef))
 	if ref.Id != 0 {
@@ -167,7 +170,7 @@ func (as *adminService) resolve(ref *pb.SubscriptionRef) (*Subscription, error) 
 			owners[s.Identity.Owner] = true
 		}
 		flags := "--owner or --id (API: owner or id)"
-		if len(owners) < len(list) { // one owner has several, so --owner may not suffice
+		if len(owners) < len(list) { // An owner has several matches, so --owner may not suffice.
 			flags = "--id (API: id)"
 		}
 		return nil, rpc.Errorf(amqp.ErrCondPreconditionFailed, "%d subscriptions are named %q; select one with %s: %s",
@@ -182,7 +185,7 @@ func hasName(s *Subscription, ref *pb.SubscriptionRef) bool {
 	return (ref.Name == "" && ref.Id != 0) || ref.Name == s.Name() || isQueueAddress
 }
 
-// setLimits changes the operator's limits on a subscription, and responds when the shard has them.
+// setLimits changes the operator's limits on a subscription, and responds when the shard has the new limits.
 func (as *adminService) setLimits(q *request, in *pb.SetLimitsRequest) {
 	s, err := as.resolve(in.Ref)
 	if err != nil {
@@ -194,7 +197,8 @@ func (as *adminService) setLimits(q *request, in *pb.SetLimitsRequest) {
 		return
 	}
 	if s.Retiring && s.Identity.Bound {
-		// Its cursor may have ended already, and then a longer expires-after would not keep it.
+		// The bound queue's cursor may have ended already, in which case a longer expires-after would not keep the queue. Wait
+		// for the result of the retirement.
 		as.lifecycle.await(s.ID, q, func() { as.setLimits(q, in) })
 		return
 	}
@@ -204,14 +208,14 @@ func (as *adminService) setLimits(q *request, in *pb.SetLimitsRequest) {
 		operator = rpc.Limits(in.Limits).Or(s.OperatorLimits)
 	}
 	wanted, adjusted := resolveFor(policy, s.Address, operator.Or(s.ClientLimits), s.limitsKind())
-	// Limits that were requested earlier may stay capped. Only those in this request must be within the caps.
+	// Limits that were requested earlier may stay capped. Only the limits in this request must be within the caps.
 	adjusted = slices.DeleteFunc(adjusted, func(a model.Adjustment) bool { return !rpc.Limits(in.Limits).IsSet(a.Limit) })
 	if len(adjusted) > 0 {
 		q.fail(errOverCap(adjusted))
 		return
 	}
 	if asked := rpc.Limits(in.Limits); s.Identity.Volatile && (asked.Overflow == model.OverflowReject || asked.KeepDroppedMS > model.Off) {
-		// restrictVolatile would replace the value.
+		// Refuse the request, because restrictVolatile would silently replace the value.
 		q.fail(rpc.Errorf(amqp.ErrCondNotAllowed,
 			"%q is not durable, so it can have neither overflow reject nor keep-dropped; subscribe durably", s.Name()))
 		return
@@ -250,7 +254,8 @@ func (as *adminService) setLimits(q *request, in *pb.SetLimitsRequest) {
 // awaitLimits responds once the subscription is active and its shard has the current limits.
 func (as *adminService) awaitLimits(q *request, id uint64) {
 	s := as.machine.sub(id)
-	// The end of an edit starts to commit the limits of the new address. Until that is applied, the two versions are still equal.
+	// When an edit finishes, the leader proposes the limits of the new address. Until that command is applied, ShardLimitsVersion
+	// still equals LimitsVersion, so comparing the versions is not enough.
 	_, isChanging := as.lifecycle.changing[id]
 	switch {
 	case s == nil:
@@ -262,8 +267,8 @@ func (as *adminService) awaitLimits(q *request, id uint64) {
 	}
 }
 
-// remove removes a subscription. Unless in.Now is set, a queue must be empty, and an active durable subscription can
-// be restored afterwards; see softDelete. With in.Now it also purges a subscription that is already deleted.
+// remove removes a subscription. Unless in.Now is set, a queue must be empty, and an active durable subscription can be restored
+// afterward; see softDelete. With in.Now, remove also purges a subscription that is already deleted.
 func (as *adminService) remove(q *request, in *pb.DeleteSubscriptionRequest) {
 	s, err := as.resolve(in.Ref)
 	if err != nil && in.Now {
@@ -294,10 +299,10 @@ func (as *adminService) remove(q *request, in *pb.DeleteSubscriptionRequest) {
 const (
 	maxPage      = 500
 	maxPageBytes = 1 << 20
-	statsBytes   = 1024 // approximate size of one subscription's stats
+	statsBytes   = 1024 // approximate size in bytes of one subscription's stats
 )
 
-// list responds with one subscription, or with one page of them.
+// list responds with the subscription that in.Ref selects, or, without a reference, with one page of subscriptions.
 func (as *adminService) list(q *request, in *pb.ListSubscriptionsRequest) {
 	out := &pb.ListSubscriptionsResponse{}
 	if in.Ref != nil {
@@ -317,7 +322,7 @@ func (as *adminService) list(q *request, in *pb.ListSubscriptionsRequest) {
 			limit = maxPage
 		}
 		page := as.machine.pageWhere(in.After, limit, func(s *Subscription) bool {
-			// Operator owns all queues, so a user's queues are those that are charged to the user.
+			// $operator owns all queues, so a user's queues are the queues that are charged to the user.
 			owned := in.AnyOwner || s.Identity.Owner == in.Owner || (in.WithQueues && s.payer() == in.Owner)
 			return owned && (s.State == Deleted) == in.Deleted && s.isHistory() == in.Retentions
 		})
@@ -327,7 +332,7 @@ func (as *adminService) list(q *request, in *pb.ListSubscriptionsRequest) {
 		for i, bytes := 0, 0; i < len(page); i++ {
 			s := page[i]
 			if bytes > maxPageBytes {
-				// The page ends early. The next one starts after the last subscription that fit.
+				// The page ends early. The next page starts after the last subscription that fit.
 				out.Next = page[i-1].ID
 				break
 			}
@@ -347,8 +352,8 @@ func (as *adminService) list(q *request, in *pb.ListSubscriptionsRequest) {
 	})
 }
 
-// addStats fills in the cursor statistics, with one concurrent call per shard. unreachable has the errors of the shards
-// that earlier pages could not reach.
+// addStats fills in the cursor statistics, with one concurrent call per shard. unreachable holds the error of each shard that
+// could not be reached for an earlier page.
 func (as *adminService) addStats(list []*pb.SubscriptionInfo, unreachable map[uint32]string) {
 	byShard := map[uint32][]uint64{}
 	for _, i := range list {
@@ -360,7 +365,7 @@ func (as *adminService) addStats(list []*pb.SubscriptionInfo, unreachable map[ui
 			var stats map[uint64]*pb.CursorStats
 			var err error
 			if reason, failedBefore := unreachable[shard]; failedBefore {
-				// Another call could add statsTimeout to every page, while other lists wait for their turn.
+				// Calling the shard again could add statsTimeout to every page, while other list requests wait in line.
 				err = errors.New(reason)
 			} else {
 				stats, err = as.cursorStats(shard, ids)
@@ -368,7 +373,7 @@ func (as *adminService) addStats(list []*pb.SubscriptionInfo, unreachable map[ui
 			for _, i := range list {
 				switch {
 				case i.Shard != shard:
-					// The goroutine of that shard writes this entry.
+					// The goroutine for the other shard fills in this entry.
 				case err != nil:
 					i.StatsError = err.Error()
 					i.ShardUnreachable = true
@@ -409,8 +414,8 @@ func (as *adminService) info(s *Subscription) *pb.SubscriptionInfo {
 	return i
 }
 
-// resolveDeleted returns the deleted subscription that an operator's reference selects, or the last deleted if it
-// selects several.
+// resolveDeleted returns the deleted subscription that an operator's reference selects. If several match, it returns the most
+// recently deleted.
 func (as *adminService) resolveDeleted(ref *pb.SubscriptionRef) (*Subscription, error) {
 	ref = cmp.Or(ref, new(pb.SubscriptionRef))
 	var found *Subscription
@@ -433,7 +438,7 @@ func (as *adminService) resolveDeleted(ref *pb.SubscriptionRef) (*Subscription, 
 // undelete restores a deleted subscription, and responds when its shard has restored the cursor's limits.
 func (as *adminService) undelete(q *request, in *pb.UndeleteRequest) {
 	if s := as.machine.sub(in.Ref.GetId()); s != nil && s.State == Active {
-		as.awaitLimits(q, s.ID) // a repeated request
+		as.awaitLimits(q, s.ID) // a retry of a request that has succeeded
 		return
 	}
 	s, err := as.resolveDeleted(in.Ref)
@@ -449,8 +454,8 @@ func (as *adminService) undelete(q *request, in *pb.UndeleteRequest) {
 		q.fail(err)
 		return
 	}
-	// Only the user's caps are checked, because the cluster's bounds count a deleted record already. The old max-bytes
-	// must fit in full.
+	// Only the user's caps are checked, because the cluster's bounds already count a deleted record. The old max-bytes must fit
+	// in full.
 	restored := &Subscription{Identity: s.Identity, Limits: s.Limits}
 	if _, ok := as.admission.admitToCaps(q, restored, true, func() { as.undelete(q, in) }); !ok {
 		return

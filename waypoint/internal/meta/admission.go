@@ -11,7 +11,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// The resources that a subscription or queue takes.
+// The resources that a subscription or queue uses.
 var (
 	resourceSubscriptions = account.Resource{Name: "subscriptions", Cap: "max-subscriptions", Setting: "limits.max-subscriptions"}
 	resourceQueues        = account.Resource{Name: "queues", Cap: "max-queues", Setting: "limits.max-subscriptions, half of which may be queues"}
@@ -24,11 +24,12 @@ var (
 
 const ownAddresses = "publish to an address for each recipient, such as notifications/ID, and subscribe to it without a selector"
 
-// admission decides whether a user may have one more subscription or queue (G15). Every creation that a client or an
-// operator requests passes through admit.
+// admission decides whether a user may have another subscription or queue (G15). Every creation that a client or an operator
+// requests passes through admit.
 //
-// The policy's caps apply to live subscriptions. The cluster's bounds also count ended ones, which take as much memory
-// and work until their records are gone. If those are in the way, the request waits while they are purged.
+// The policy's caps apply to live subscriptions. The cluster's bounds also count ended subscriptions (Deleted or Removing), which
+// cost as much memory and work until their records are gone. If ended subscriptions hold the room that a request needs, the
+// request waits while they are evicted, that is, purged early.
 type admission struct {
 	*env
 	quotas    *quotaLedger
@@ -36,8 +37,8 @@ type admission struct {
 	expirer   *expirer
 }
 
-// admit reports whether c may be proposed now, and reduces its max-bytes to the user's free quota. If strict, it refuses
-// instead of reducing. If admit returns false, it has failed the request or will call retry later.
+// admit reports whether c may be proposed now, and reduces c's max-bytes to the user's free quota. If strict is set, admit
+// refuses instead of reducing. If the result is false, admit has either failed the request or arranged to call retry later.
 func (ad *admission) admit(q *request, c *pb.MetaCreate, strict bool, retry func()) bool {
 	if refusal := ad.checkShard(c.Address); refusal != nil {
 		// The record would take quota, and could be neither activated nor removed.
@@ -45,7 +46,7 @@ func (ad *admission) admit(q *request, c *pb.MetaCreate, strict bool, retry func
 		return false
 	}
 	if ad.quotas.creating[nameKeyOf(c.Identity)] != nil {
-		// The request will find that subscription, and need no room of its own.
+		// A subscription with this name is being created. The retry will find that subscription, and so need no quota.
 		ad.fairQueue.afterCommand(q, retry)
 		return false
 	}
@@ -61,10 +62,11 @@ func (ad *admission) admit(q *request, c *pb.MetaCreate, strict bool, retry func
 		c.Limits = s.Limits.Encode()
 		return true
 	case !ad.quotas.isExact():
-		// The ledger may count a pending operation twice, so the refusal may be wrong. Decide between two commands.
+		// The ledger may be counting a pending operation twice, so the refusal may be wrong. Retry between two commands, when the
+		// ledger is exact.
 		ad.fairQueue.afterCommand(q, retry)
 	case !ad.evictEnded(q, s, refusal, retry):
-		// No ended subscription can give way. If one can, makeRoom retries the request once that one is gone.
+		// No ended subscription can be evicted. Otherwise evictEnded retries the request once the evicted subscription is gone.
 		q.fail(errRefused(refusal))
 	}
 	return false
@@ -73,19 +75,20 @@ func (ad *admission) admit(q *request, c *pb.MetaCreate, strict bool, retry func
 // admitToCaps is the part of admit that applies the policy's caps. It returns the max-bytes that s may have.
 func (ad *admission) admitToCaps(q *request, s *Subscription, strict bool, retry func()) (granted uint64, ok bool) {
 	policy, _ := ad.machine.Policy()
-	// The payer is the owner, or for a queue the user whose client caused it, if one is recorded.
+	// The payer is the owner or, for a queue, the user whose client caused the creation, if that user is recorded.
 	user := s.payer()
 	caps := policy.CapsFor(user)
 	if s.Identity.Queue && policy.IsDeadLetterAddress(s.Address) {
-		// A user at its caps still needs a dead-letter queue for each of its queues.
+		// A user who has reached the caps still needs a dead-letter queue for each queue.
 		for _, limit := range []*uint64{&caps.MaxQueues, &caps.MaxSubscriptions, &caps.MaxBytes} {
-			*limit += min(*limit, model.Unlimited-*limit) // doubles it without overflow
+			*limit += min(*limit, model.Unlimited-*limit) // doubles the cap without overflow
 		}
 	}
 	held := ad.quotas.held(user)
 	var inherited uint64
 	if old := ad.machine.sub(s.Replaces); old != nil && !old.State.ended() {
-		// A replacement takes over the share of the old subscription, so a user at its cap can still replace one.
+		// A replacement takes over the quota of the old subscription, so that a user who has reached a cap can still replace a
+		// subscription.
 		held.subs--
 		inherited = old.Limits.MaxBytes
 	}
@@ -96,7 +99,7 @@ func (ad *admission) admitToCaps(q *request, s *Subscription, strict bool, retry
 	fits := refusal == nil && !reduced
 	switch {
 	case !fits && !ad.quotas.isExact():
-		// The ledger may count a pending operation twice. Refuse or reduce only when it is exact.
+		// The ledger may be counting a pending operation twice. Refuse or reduce only when the ledger is exact.
 		ad.fairQueue.afterCommand(q, retry)
 	case refusal != nil:
 		q.fail(errRefused(refusal))
@@ -108,13 +111,13 @@ func (ad *admission) admitToCaps(q *request, s *Subscription, strict bool, retry
 	return 0, false
 }
 
-// isTooSmall reports whether a new subscription must be refused, because its user's caps grant too little of the
-// max-bytes that it wants.
+// isTooSmall reports whether a new subscription must be refused, because the user's caps grant too little of the wanted
+// max-bytes.
 func isTooSmall(granted, wanted uint64, strict bool) bool {
 	return granted < wanted && (strict || granted < minGrantBytes)
 }
 
-// refusalByCaps returns nil if the caps of a user who holds held allow one more subscription or queue, s.
+// refusalByCaps returns nil if a user's caps allow the new subscription or queue s in addition to held, the user's current usage.
 func refusalByCaps(s *Subscription, held usage, caps model.UserCaps) *account.Refusal {
 	return firstRefusal(s.payer(),
 		account.Claim{Resource: resourceQueues, Amount: s.addedQueues(), Held: held.queues, Cap: caps.MaxQueues},
@@ -122,7 +125,7 @@ func refusalByCaps(s *Subscription, held usage, caps model.UserCaps) *account.Re
 	)
 }
 
-// addedQueues returns how many queues the creation of s adds. A bound queue takes the place of another.
+// addedQueues returns how many queues the creation of s adds. A bound queue adds none, because it replaces an existing queue.
 func (s *Subscription) addedQueues() uint64 {
 	if s.Identity.Queue {
 		return 1
@@ -130,7 +133,7 @@ func (s *Subscription) addedQueues() uint64 {
 	return 0
 }
 
-// checkBounds returns nil if the cluster has room for the new subscription s, and its user may take that room.
+// checkBounds returns nil if the cluster has room for the new subscription s, and the payer of s may take that room.
 func (ad *admission) checkBounds(s *Subscription) *account.Refusal {
 	cost := s.usage()
 	held := ad.quotas.held(s.payer())
@@ -148,10 +151,12 @@ func (ad *admission) checkBounds(s *Subscription) *account.Refusal {
 
 func (c Config) maxRecords() uint64 { return uint64(c.MaxSubscriptions) }
 
-// maxQueues bounds the queues, which are created on first use, so that random addresses leave room for subscriptions.
+// maxQueues bounds the number of queues. Queues are created on first use, so without this bound, clients that use random
+// addresses could leave no room for subscriptions.
 func (c Config) maxQueues() uint64 { return max(c.maxRecords()/2, 1) }
 
-// firstRefusal decides a user's claims, except those for nothing. It returns nil if all are granted.
+// firstRefusal returns the refusal of the first of a user's claims that is not granted, or nil if all are granted. Claims whose
+// Amount is 0 are ignored.
 func firstRefusal(user string, claims ...account.Claim) *account.Refusal {
 	for _, claim := range claims {
 		claim.User = user
@@ -166,8 +171,8 @@ func errRefused(refusal *account.Refusal) *rpc.Error {
 	return rpc.Errorf(amqp.ErrCondResourceLimitExceeded, "%v", refusal)
 }
 
-// evictEnded purges one ended subscription that holds what s was refused, and calls retry when its record is gone. It
-// returns false if there is none.
+// evictEnded purges one ended subscription that holds the resource for which s was refused, and calls retry when the purged
+// record is gone. It returns false if no subscription can be evicted.
 func (ad *admission) evictEnded(q *request, s *Subscription, refusal *account.Refusal, retry func()) bool {
 	candidates := slices.DeleteFunc(ad.machine.endedSubs(), func(ended *Subscription) bool {
 		return !isEvictable(ended, s, refusal) || ad.checkShard(ended.Address) != nil // a stopped shard cannot end a cursor
@@ -175,7 +180,8 @@ func (ad *admission) evictEnded(q *request, s *Subscription, refusal *account.Re
 	if len(candidates) == 0 {
 		return false
 	}
-	// The user pays first. One that is leaving anyway is preferred to another user's, which could still be restored.
+	// Evict the requesting user's own deleted subscriptions first. Next comes a subscription that is being removed anyway, and
+	// last another user's deleted subscription, which could still be restored.
 	const (
 		ownDeleted = iota
 		leaving
@@ -195,7 +201,7 @@ func (ad *admission) evictEnded(q *request, s *Subscription, refusal *account.Re
 		return cmp.Or(cmp.Compare(rank(a), rank(b)), cmp.Compare(a.Deletion.At, b.Deletion.At), compareIDs(a, b))
 	})
 	if victim.State == Deleted {
-		// A victim that is Removing needs no purge, because its record is already on the way out.
+		// A victim in the state Removing needs no purge, because its removal is already in progress.
 		ad.expirer.purge(victim, "undelete window closed early: too many subscriptions", nil)
 	}
 	ad.lifecycle.whenRemoved(q, victim.ID, func() { ad.fairQueue.add(q, retry) })
@@ -208,7 +214,7 @@ func isEvictable(ended, s *Subscription, refusal *account.Refusal) bool {
 	// IsUser exempts anonymous clients and the system, which need not leave a share for others.
 	holdsMajority := claim.Held+claim.Amount > claim.Bound/2
 	if ended.payer() != s.payer() && holdsMajority && account.IsUser(s.payer()) {
-		return false // the user that has filled the cluster must not end the undelete windows of others
+		return false // A user who has filled the cluster must not end the undelete windows of other users.
 	}
 	switch claim.Resource {
 	case resourceQueues:
@@ -218,14 +224,14 @@ func isEvictable(ended, s *Subscription, refusal *account.Refusal) bool {
 		overlaps := model.Overlap(ended.Address, s.Address)
 		return overlaps && ended.view().filtered()
 	case resourceShapes:
-		// Each user has this bound to itself, and only patterns count against it.
+		// This bound applies to each user separately, and counts only patterns.
 		return ended.payer() == s.payer() && model.AnyElement(ended.Address, model.IsPattern)
 	}
-	// The bounds on subscriptions and on memory remain. Every ended subscription counts against both.
+	// The remaining bounds are on subscriptions and on memory. Every ended subscription counts against both.
 	return true
 }
 
-// getAccount responds with what a user holds.
+// getAccount responds with a user's usage of each resource.
 func (ad *admission) getAccount(q *request, in *pb.GetAccountRequest) {
 	policy, _ := ad.machine.Policy()
 	caps := policy.CapsFor(in.User)

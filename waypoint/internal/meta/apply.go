@@ -14,37 +14,37 @@ import (
 
 // applyResult is what Apply returns to the proposer of a command.
 type applyResult struct {
-	epoch    uint64    // after the command
-	outcomes []outcome // one for each operation
+	epoch    uint64    // the epoch after the command
+	outcomes []outcome // in the order of the operations
 	err      error     // the command is malformed, and nothing was applied
 }
 
-// outcome is the result of one operation. Every operation checks its own preconditions. If they do not hold it changes
-// nothing, on every replica alike, so the leader may safely propose on the basis of stale state.
+// outcome is the result of one operation. Every operation checks its own preconditions, and changes nothing if a precondition
+// fails. All replicas reach the same result, so the leader may safely propose on the basis of stale state.
 type outcome struct {
 	code     outcomeCode
-	id       uint64   // create: the new subscription, or with codeNameTaken the one that has the name
+	id       uint64   // For create, id is the new subscription or, with codeNameTaken, the subscription that has the name.
 	gen      uint64   // attach: the new generation; remove: the current one
 	previous routerID // attach, remove: the router that had the link, if any
-	moved    []string // setPolicy, with codeInUse: the addresses that would change their shard
+	moved    []string // setPolicy, with codeInUse: the addresses that would move to another shard
 }
 
 type outcomeCode uint8
 
 const (
-	codeOK        outcomeCode = iota // applied, now or before
+	codeOK        outcomeCode = iota // applied, by this operation or earlier
 	codeNotFound                     // the subject does not exist, or is in the wrong state
 	codeNameTaken                    // another subscription has the name
 	codeStale                        // superseded by a newer link, report or entry
 	codeTooEarly                     // the deadline has not been reached
-	codeInUse                        // existing subscriptions forbid it
+	codeInUse                        // existing subscriptions forbid the change
 )
 
-// applyContext applies one command. It tracks which records have changed, so that each is written once.
+// applyContext applies one command. It tracks which records have changed, so that each record is written only once.
 type applyContext struct {
 	*Machine
-	index    uint64 // of the entry
-	time     int64  // of the entry
+	index    uint64 // the log entry's index
+	time     int64  // the log entry's time
 	timeline *clustertime.Timeline
 	created  int // subscriptions that the entry has created so far
 
@@ -142,8 +142,8 @@ func (a *applyContext) applyOp(o op) outcome {
 	panic(fmt.Sprintf("meta: no handler for operation %T", o))
 }
 
-// update replaces a subscription with a copy that fn has modified, and updates the indexes. Readers may still hold the
-// original.
+// update replaces a subscription with a copy that fn has modified, and updates the indexes. The original is not modified, because
+// readers may still hold it.
 func (a *applyContext) update(id uint64, fn func(s *Subscription)) {
 	s := *a.subs[id]
 	before := map[string]rpc.Subscribers{}
@@ -158,7 +158,7 @@ func (a *applyContext) update(id uint64, fn func(s *Subscription)) {
 	a.addToIndexes(&s)
 	a.changedSubs.add(id)
 	if old.Identity.Bound && s.State != old.State {
-		a.logInterestChange(old.queueAddress()) // it may have taken or released its name
+		a.logInterestChange(old.queueAddress()) // The bound queue may have taken or released its name.
 	}
 	for _, address := range addresses {
 		if a.subscribers.of(address) != before[address] {
@@ -167,13 +167,13 @@ func (a *applyContext) update(id uint64, fn func(s *Subscription)) {
 	}
 }
 
-// startEpoch makes this entry the current epoch.
+// startEpoch makes this entry's index the current epoch.
 func (a *applyContext) startEpoch() {
 	a.header.Epoch = a.index
 	a.headerChanged = true
 }
 
-// logInterestChange records a change of an address's interest that routers must learn of, and starts a new epoch.
+// logInterestChange records that an address's interest has changed, so that routers learn of the change, and starts a new epoch.
 func (a *applyContext) logInterestChange(address string) {
 	a.startEpoch()
 	change := interestChange{a.index, address}
@@ -263,7 +263,7 @@ func (a *applyContext) setPolicy(o *pb.MetaSetPolicy) outcome {
 		// This retry was proposed before the first attempt was applied.
 		return outcome{}
 	case o.BaseVersion != "" && o.BaseVersion != policyVersion(a.encodedPolicy):
-		// The compare-and-set has failed. An empty base version overwrites any policy.
+		// The compare-and-set has failed. (An empty BaseVersion skips the comparison, and overwrites any policy.)
 		return outcome{code: codeStale}
 	}
 	if moved := a.movedByLocked(policy, nil); len(moved) > 0 {

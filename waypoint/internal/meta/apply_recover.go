@@ -8,10 +8,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// This file applies the operations of a recovery or restore. They are documented in meta.proto, and proposed by Recover.
+// This file applies the operations of a recovery or restore, which Recover proposes and meta.proto documents.
 
-// adopt creates an active subscription under the ID of a cursor that has no record. The outcome's id is the
-// subscription that had the name, or 0.
+// adopt creates an active subscription under the ID of a cursor that has no record. The outcome's id is the subscription that
+// previously had the name, or 0.
 func (a *applyContext) adopt(o *pb.MetaAdopt) outcome {
 	name := nameKeyOf(o.Create.Identity)
 	holders := []uint64{a.names[name], a.replacements[name]}
@@ -19,7 +19,7 @@ func (a *applyContext) adopt(o *pb.MetaAdopt) outcome {
 	case o.Id == 0 || a.subs[o.Id] != nil || o.Create.Replaces != 0:
 		return outcome{code: codeStale}
 	case slices.Max(holders) > o.Id:
-		// IDs grow with the log, so the holder is the newer subscription and keeps the name.
+		// IDs grow with the log index, so the name's current holder is the newer subscription, and keeps the name.
 		return outcome{code: codeNameTaken, id: slices.Max(holders)}
 	}
 	for _, id := range holders {
@@ -35,17 +35,19 @@ func (a *applyContext) adopt(o *pb.MetaAdopt) outcome {
 }
 
 func (a *applyContext) recover(o *pb.MetaRecover) outcome {
-	// A router that outlives the recovery registers again, and reports what it accepted meanwhile.
+	// Forget all routers. A router that outlives the recovery registers again, and reports the publishes that it accepted in the
+	// meantime.
 	for id := range a.routers {
 		delete(a.routers, id)
 		a.changedRouters.add(id)
 	}
-	// The next leader records the time since this entry as a clock jump, which ages everything up to this entry. Links
-	// count as detached just after it, so the age of a backup does not expire its subscriptions.
+	// The next leader records the time since this entry as a clock jump, which ages every timestamp up to this entry. Links count
+	// as detached just after this entry, so that the age of a backup does not expire the restored subscriptions.
 	restart := a.time + clustertime.Tolerance
 	for _, id := range slices.Sorted(maps.Keys(a.subs)) {
 		a.update(id, func(s *Subscription) {
-			// Generations continue from the recovery's ID, so that new links outrank those of the lost history.
+			// Generations continue from the recovery's ID, so that new links have higher generations than the links of the lost
+			// history.
 			s.Gen = max(s.Gen, o.Id)
 			s.LinkRouter = routerID{}
 			s.DetachedAt = restart
@@ -53,7 +55,7 @@ func (a *applyContext) recover(o *pb.MetaRecover) outcome {
 			s.FirstDetachedAt = 0
 		})
 	}
-	// No change leads from a table of the lost history to the current one, so every router gets the full table.
+	// The interest log cannot bring a router's table from the lost history up to date, so every router gets the full table.
 	a.startEpoch()
 	a.interestLog = nil
 	a.trimmedEpoch = a.index

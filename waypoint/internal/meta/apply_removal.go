@@ -8,10 +8,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// This file applies the operations that remove and restore a subscription. They are documented in meta.proto.
+// This file applies the operations that remove and restore a subscription. The operations are documented in meta.proto.
 //
-// A subscription is easily removed by mistake, because clients close a link when they only mean to detach it. A removal
-// can therefore be soft: the name is freed at once, but the backlog and the interest stay for an undelete window.
+// A subscription is easily removed by mistake, because clients close a link when they only mean to detach. A removal can
+// therefore be soft: the name is freed immediately, but the backlog and the interest stay for an undelete window.
 
 func (a *applyContext) expire(o *pb.MetaExpire) outcome {
 	s := a.subs[o.Id]
@@ -19,7 +19,7 @@ func (a *applyContext) expire(o *pb.MetaExpire) outcome {
 		return outcome{code: codeNotFound}
 	}
 	deadline, expires := s.expiresAt(a.timeline)
-	// The shard found a shared subscription unused at generation o.Gen. That says nothing about a later link.
+	// The shard found a shared subscription unused at generation o.Gen. That check does not cover a link that attached later.
 	attachedSinceCheck := s.Identity.Shared && o.Gen != s.Gen
 	if !expires || attachedSinceCheck {
 		return outcome{code: codeStale} // a link has attached
@@ -40,26 +40,31 @@ func (a *applyContext) expire(o *pb.MetaExpire) outcome {
 func (a *applyContext) remove(o *pb.MetaRemove) outcome {
 	s := a.subs[o.Id]
 	if s == nil || s.State == Removing || (s.State == Deleted && o.UndeleteMs > 0) {
-		// The removal has already happened. Only one without an undelete window takes a Deleted subscription further.
+		// The removal has already happened. Only a removal without an undelete window moves a Deleted subscription on to
+		// Removing.
 		return outcome{}
 	}
-	// A removal by a link, or of an unused subscription, holds only if no link has attached since. In the second case
-	// generation 0 is a condition too: it means that no link has ever attached.
+	// A removal by a link, or of an unused subscription, is valid only if no link has attached since generation o.Gen. For an
+	// unused subscription, generation 0 is checked too, and means that no link has ever attached.
 	conditional := o.Gen != 0 || o.Unused
 	if conditional && o.Gen != s.Gen {
 		return outcome{code: codeStale, gen: s.Gen}
 	}
 	if hasQueueName(s.Identity) {
-		// For a queue, UndeleteMs is how long routers reject publishes to its address. With 0 it leaves no tombstone.
+		// For a queue, UndeleteMs is how long routers reject publishes to the address. If UndeleteMs is 0, there is no tombstone.
 		a.addTombstone(s, o.UndeleteMs)
 	}
 	a.softDelete(o.Id, o.Reason, o.UndeleteMs)
 	return outcome{gen: s.Gen, previous: s.attachedRouter()}
 }
 
-// softDelete frees a subscription's name and lets it be restored for windowMS. It removes the subscription for good if
-// there is no window; if the subscription is not active, since one that never was has no backlog; if it is volatile or ends
-// with its link anyway; and if it is a queue, since an address has only one and the next publish creates it again.
+// softDelete frees a subscription's name, and keeps the subscription restorable for windowMS milliseconds. The removal is
+// permanent instead in these cases:
+//
+//   - There is no window.
+//   - The subscription is not active. A subscription that was never active has no backlog.
+//   - The subscription is volatile, or ends with its link anyway.
+//   - The subscription is a queue. An address has only one queue, and the next publish creates the queue again.
 func (a *applyContext) softDelete(id uint64, reason string, windowMS int64) {
 	old := a.subs[id]
 	restorable := old.State == Active && !hasQueueName(old.Identity) && !old.Identity.Volatile && !old.endsWithLink()
@@ -71,16 +76,17 @@ func (a *applyContext) softDelete(id uint64, reason string, windowMS int64) {
 		s.State = Deleted
 		s.Reason = reason
 		s.Deletion = deletion{a.time, a.time + windowMS}
-		s.LimitsVersion = a.index // the shard learns of the deletion with the limits
+		s.LimitsVersion = a.index // the shard learns of the deletion along with the limits
 	})
 }
 
-// startRemoving frees a subscription's name at once. A link that attaches with the name gets a new subscription.
+// startRemoving moves a subscription to the state Removing, which frees the name immediately. A link that attaches with the name
+// gets a new subscription.
 func (a *applyContext) startRemoving(id uint64, reason string) {
 	a.update(id, func(s *Subscription) {
 		s.State = Removing
 		s.Reason = reason
-		s.Epoch = 0 // removeInterest sets it if routers must acknowledge the removal
+		s.Epoch = 0 // removeInterest sets Epoch if routers must acknowledge the removal
 	})
 }
 
@@ -100,10 +106,10 @@ func (a *applyContext) undelete(o *pb.MetaUndelete) outcome {
 		// A MetaShare may have been applied since the leader read the identity.
 		s.Identity = proto.CloneOf(o.Identity)
 		s.Identity.Shared = s.Identity.Shared || s.Revision.GetWasExclusive()
-		s.LimitsVersion = a.index // the shard learns of the restoration with the limits
+		s.LimitsVersion = a.index // the shard learns of the restore along with the limits
 		s.DetachedAt = a.time
 		s.DetachEvent = connectionClosed
-		// The subscriber may not return at once, so the subscription must not expire. The next link sets a new terminus.
+		// The subscriber may not reattach soon, so the subscription must not expire. The next link sets a new terminus.
 		s.Terminus = neverExpiring(s.Terminus)
 	})
 	return outcome{}
@@ -136,8 +142,9 @@ func (a *applyContext) retireQueue(o *pb.MetaRetireQueue) outcome {
 
 func (a *applyContext) removeInterest(o *pb.MetaRemoveInterest) outcome {
 	s := a.subs[o.Id]
-	// A queue can also lose its interest while it is Active: when the policy no longer allows it, or so that routers
-	// stop publishing before its shard checks whether it is idle. An auto-created one differs; see beginRetiring.
+	// A queue can also lose its interest while Active: when the policy no longer allows the queue, or so that routers stop
+	// publishing before the shard checks whether the queue is idle. An auto-created queue keeps its interest during that check;
+	// see beginRetiring.
 	if s == nil || (s.State != Removing && !(s.State == Active && s.Identity.Queue)) {
 		return outcome{code: codeNotFound}
 	}
@@ -155,7 +162,7 @@ func (a *applyContext) removeInterest(o *pb.MetaRemoveInterest) outcome {
 	return outcome{}
 }
 
-// releaseInterest undoes holdInterest. It returns the epoch that routers must reach, or 0 if their routing is unchanged.
+// releaseInterest undoes holdInterest. It returns the epoch that routers must reach, or 0 if routing is unchanged.
 func (a *applyContext) releaseInterest(address string, isQueue bool) (epoch uint64) {
 	interest := a.interests[address]
 	if interest.Count--; interest.Count == 0 {
@@ -166,8 +173,8 @@ func (a *applyContext) releaseInterest(address string, isQueue bool) (epoch uint
 			interest.QueueSince = 0
 		}
 	}
-	// Routers route by whether an address has an interest and whether it is a queue. If neither changes, the removal
-	// need not wait for them.
+	// Routing depends only on whether an address has an interest and whether the address is a queue. If neither changes, the
+	// removal need not wait for the routers.
 	wasLastQueue := isQueue && interest.Queues == 0
 	if interest.Count == 0 || wasLastQueue {
 		a.logInterestChange(address)
@@ -183,7 +190,7 @@ func (a *applyContext) finishRemoval(o *pb.MetaFinishRemoval) outcome {
 		return outcome{}
 	}
 	if s.State != Removing || s.HasInterest {
-		// The interest must be removed first. Without the record, no operation could decrement its count.
+		// The interest must be removed first. Without the record, no operation could decrement the interest's count.
 		return outcome{code: codeNotFound}
 	}
 	a.removeFromIndexes(s)

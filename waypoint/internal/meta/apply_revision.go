@@ -7,9 +7,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// This file applies the operations that edit a subscription. They are documented in meta.proto.
+// This file applies the operations that edit a subscription. The operations are documented in meta.proto.
 
-// isEditable reports whether s, which may be nil, is a subscription that stores messages.
+// isEditable reports whether s, which may be nil, is a subscription that stores messages (Active or Deleted) and is not a queue.
 func isEditable(s *Subscription) bool {
 	return s != nil && (s.State == Active || s.State == Deleted) && !s.Identity.Queue
 }
@@ -27,8 +27,9 @@ func (a *applyContext) share(o *pb.MetaShare) outcome {
 		s.Identity.Shared = true
 		s.Revision = s.copyRevision()
 		s.Revision.WasExclusive = true
-		s.LimitsVersion = a.index // the shard learns of it with the limits, and attaches wait for that
-		// From now on only the shard knows the links; see linkChecker.
+		// The shard learns of the sharing along with the limits, and attaches wait until the shard has the limits.
+		s.LimitsVersion = a.index
+		// Only the shard knows the links of a shared subscription; see linkChecker.
 		s.LinkRouter = routerID{}
 		s.FirstDetachedAt = 0
 	})
@@ -69,8 +70,9 @@ func (a *applyContext) finishRebind(o *pb.MetaFinishRebind) outcome {
 		if old.hasAddresses(s.Address) {
 			return
 		}
-		// The edit has not waited for lost routers, so they may not know the new interest (G2). Each also raises the upper
-		// bound by one, which is how rpc.PartitionLoss.Latest recognizes the newer state.
+		// The edit has not waited for lost routers, which therefore may not know the new interest (G2). Record an unknown loss
+		// for each lost router. Each such loss also raises the upper bound by 1, which is how rpc.PartitionLoss.Latest recognizes
+		// the newer state.
 		for _, lost := range a.unknownLosses() {
 			s.Losses = addLoss(s.Losses, lost.routerID, 1, false, true)
 		}

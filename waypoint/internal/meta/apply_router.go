@@ -9,7 +9,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// registerRouter adds or readmits a router. Links that were presumed detached when it was lost count as attached again.
+// registerRouter adds or readmits a router. Links that were presumed detached when the router was lost count as attached again.
 func (a *applyContext) registerRouter(router routerID) outcome {
 	r := a.routers[router]
 	if r == nil {
@@ -50,8 +50,8 @@ func (a *applyContext) expireLease(router routerID) outcome {
 	return outcome{}
 }
 
-// subscriptionsAt lists the subscriptions whose latest link is or was on a router. It returns a copy, because update
-// modifies the index.
+// subscriptionsAt lists the subscriptions whose latest link is or was on a router. It returns a copy, because applyContext.update
+// modifies byLinkRouter while the caller iterates.
 func (a *applyContext) subscriptionsAt(router routerID) []uint64 {
 	return slices.Sorted(maps.Keys(a.byLinkRouter[router]))
 }
@@ -70,16 +70,19 @@ func (a *applyContext) forgetRouter(router routerID) outcome {
 	return outcome{}
 }
 
-// reportLoss adds a router's report of the publishes that it did not store during a partition to the losses of these
-// subscriptions:
+// reportLoss applies a router's report of the publishes that the router accepted without storing during a partition. The report
+// is added to the losses of:
 //
-//   - those that became active without this router, whose loss was unknown until now;
-//   - those on a reported address or a pattern that matches it, because meta does not know edges or routers that
-//     started during the partition;
-//   - if some publishes were counted without their address, those on every address that the router did not know.
+//   - subscriptions that became active while this router was lost, and so have an unknown loss;
+//   - subscriptions on a reported address or on a pattern that matches a reported address, because meta does not know edges or
+//     routers that started during the partition;
+//   - if some publishes were counted without their address (o.Other), subscriptions on every address that the router did not
+//     know.
 //
-// A report cannot say whether a publish preceded a subscription, so a loss is an upper bound. A router that crashed
-// during the partition has no such bound, so its report leaves an unknown loss, even where there was none before.
+// A report cannot say whether a publish preceded a subscription, so a loss is an upper bound. For example, if a router reports 40
+// publishes to orders.eu, a subscription on orders.* has lost at most 40 messages, even if 30 were published before the
+// subscription existed. A router that crashed during the partition cannot give such a bound, so its report leaves an unknown
+// loss, even where there was none before.
 func (a *applyContext) reportLoss(o *pb.MetaReportLoss) outcome {
 	router := routerOf(o)
 	total := o.Other
@@ -88,38 +91,38 @@ func (a *applyContext) reportLoss(o *pb.MetaReportLoss) outcome {
 		total += c.Messages
 		counts[c.Address] += c.Messages
 	}
-	// A final report turns this router's unknown losses into upper bounds. An incomplete one comes from a router that
-	// crashed during the partition, so its counts are too low.
+	// A final report turns this router's unknown losses into upper bounds. An incomplete report comes from a router that crashed
+	// during the partition, so the counts are too low.
 	final := !o.Incomplete
 	if o.Period != 0 {
-		// A numbered report comes from a registered router, whose record detects repetitions. Period 0 comes from an
-		// edge or an ended incarnation, which meta may not know.
+		// A report with a period number comes from a registered router, whose record is used to detect duplicates. Period 0 comes
+		// from an edge or an ended incarnation, which meta may not know.
 		r := a.routers[router]
 		if r == nil {
 			return outcome{code: codeNotFound}
 		}
 		if o.Period <= r.LossPeriods {
-			return outcome{code: codeStale} // a repeated report
+			return outcome{code: codeStale} // a duplicate report
 		}
 		r.LossPeriods = o.Period
 		r.LossMessages += total
 		a.changedRouters.add(router)
-		// A router that is lost again may be bypassing the subscriptions right now, so their loss stays unknown.
+		// A router that is lost again may be bypassing the subscriptions right now, so the loss stays unknown.
 		final = final && r.LostIndex == 0
 	}
 	a.header.LossMessages += total
 	a.header.LossReports++
 	a.headerChanged = true
 
-	missed := map[uint64]uint64{} // messages by subscription
-	// A subscription that already has a loss from this router is updated even if it missed nothing, so that its loss
-	// can become known.
+	missed := map[uint64]uint64{} // missed messages, by subscription ID
+	// A subscription that already has a loss from this router is updated even if no message was missed, so that the loss can
+	// become known.
 	for id := range a.byLossRouter[router] {
 		missed[id] = o.Other
 	}
 	if o.Other > 0 {
-		// These publishes have no address. They can have bypassed any interest that is newer than o.Epoch, the newest
-		// epoch that the router knew during the partition.
+		// These publishes were counted without their address. They may have bypassed any interest that is newer than o.Epoch, the
+		// newest epoch that the router knew during the partition.
 		for address, interest := range a.interests {
 			if interest.Since > o.Epoch {
 				for id := range a.byAddress[address] {
@@ -128,7 +131,7 @@ func (a *applyContext) reportLoss(o *pb.MetaReportLoss) outcome {
 			}
 		}
 	}
-	// The remaining publishes count for the subscriptions on their address, and on each pattern that matches it.
+	// Each remaining publish counts for the subscriptions on its address and on every matching pattern.
 	var patterns model.PatternMap[string]
 	for address := range a.byAddress {
 		if len(counts) > 0 && model.IsPattern(address) {
@@ -148,8 +151,8 @@ func (a *applyContext) reportLoss(o *pb.MetaReportLoss) outcome {
 		}
 	}
 	for _, id := range slices.Sorted(maps.Keys(missed)) {
-		// An incomplete report makes a loss unknown again. It also raises the count, which is how rpc.PartitionLoss.Latest
-		// recognizes the newer state.
+		// An incomplete report makes a loss unknown again. The report also raises the count, which is how
+		// rpc.PartitionLoss.Latest recognizes the newer state.
 		reopen := o.Incomplete && missed[id] > 0
 		a.update(id, func(s *Subscription) {
 			s.Losses = addLoss(s.Losses, router, min(missed[id], maxReportedLoss), final, reopen)
@@ -158,7 +161,7 @@ func (a *applyContext) reportLoss(o *pb.MetaReportLoss) outcome {
 	return outcome{}
 }
 
-// ackLoss records a subscriber's acknowledgement, capped at the loss that has been reported so far.
+// ackLoss records how much of the partition loss a subscriber has acknowledged, capped at the loss that has been reported so far.
 func (a *applyContext) ackLoss(o *pb.MetaAckLoss) outcome {
 	s := a.subs[o.Id]
 	if s == nil || s.State == Removing {
@@ -173,17 +176,18 @@ func (a *applyContext) ackLoss(o *pb.MetaAckLoss) outcome {
 	return outcome{}
 }
 
-// maxLosses bounds Subscription.Losses. Beyond it, the oldest known losses are merged into one entry without a router.
+// maxLosses bounds the length of Subscription.Losses. Beyond this length, the oldest known losses are merged into one entry
+// without a router.
 const maxLosses = 32
 
-// These bounds keep false reports from wrapping a subscription's total around, and from growing its record.
+// These bounds keep false reports from overflowing a subscription's total loss, and from growing the subscription's record.
 const (
 	maxReportedLoss     = 1 << 36 // messages in one report
-	maxUnknownPerRouter = 8       // entries of Subscription.Losses
+	maxUnknownPerRouter = 8       // unknown entries of one router in Subscription.Losses
 )
 
-// addLoss returns a copy of losses with a router's report added. A final report makes the router's loss known; reopen
-// makes it unknown.
+// addLoss returns a copy of losses with a router's report added. final makes the router's loss known. reopen makes the loss
+// unknown, and takes precedence.
 func addLoss(losses []routerLoss, router routerID, messages uint64, final, reopen bool) []routerLoss {
 	losses = slices.Clone(losses)
 	i := slices.IndexFunc(losses, func(l routerLoss) bool { return l.routerID == router })
@@ -194,7 +198,8 @@ func addLoss(losses []routerLoss, router routerID, messages uint64, final, reope
 		})
 	}
 	if i < 0 && !final {
-		// The report would add another unknown loss. At the bound, it joins the oldest one of the same router instead.
+		// The report would add another unknown loss. If the router already has maxUnknownPerRouter unknown losses, add the report
+		// to the oldest instead.
 		var unknown []int
 		for j, l := range losses {
 			if l.Router == router.Router && !l.Known {
@@ -211,12 +216,12 @@ func addLoss(losses []routerLoss, router routerID, messages uint64, final, reope
 	}
 	losses[i].AtMost += messages
 	losses[i].Known = (losses[i].Known || final) && !reopen
-	// Merging keeps the sum. The merged entry has no router and comes first. This loop skips unknown losses,
-	// because their routers' reports must still find them.
+	// Merging preserves the sum. The merged entry has no router and comes first. Unknown losses are not merged, because a
+	// router's later report must still find the router's entry.
 	for len(losses) > maxLosses {
 		oldest := slices.IndexFunc(losses, func(l routerLoss) bool { return l.Known && l.routerID != routerID{} })
 		if oldest < 0 {
-			return losses // only unknown losses are left to merge, so the list stays above maxLosses
+			return losses // Unknown losses cannot be merged, so the list stays longer than maxLosses.
 		}
 		sum := losses[oldest].AtMost
 		losses = slices.Delete(losses, oldest, oldest+1)

@@ -7,7 +7,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// This file applies the operations that create and use a subscription. They are documented in meta.proto.
+// This file applies the operations that create and use a subscription. The operations are documented in meta.proto.
 
 func (a *applyContext) create(o *pb.MetaCreate) outcome {
 	name := nameKeyOf(o.Identity)
@@ -15,7 +15,7 @@ func (a *applyContext) create(o *pb.MetaCreate) outcome {
 	replacement, beingReplaced := a.replacements[name]
 	switch {
 	case beingReplaced:
-		// A name has at most one pending replacement. The requester waits for it and then decides again.
+		// A name has at most one pending replacement. The requester waits for that replacement and then decides again.
 		return outcome{code: codeNameTaken, id: replacement}
 	case taken && current != o.Replaces:
 		return outcome{code: codeNameTaken, id: current}
@@ -24,7 +24,7 @@ func (a *applyContext) create(o *pb.MetaCreate) outcome {
 	case taken && a.subs[current].Gen != o.ReplacesGen:
 		return outcome{code: codeStale} // a link has attached to the subscription to replace
 	case taken && a.subs[current].Pending != nil:
-		return outcome{code: codeStale} // an edit has begun, and may give the link what it asks for
+		return outcome{code: codeStale} // an edit has begun, which may make the replacement unnecessary
 	case a.created == maxCreatesPerEntry:
 		// The entry has no IDs left; see subscriptionID.
 		return outcome{code: codeTooEarly}
@@ -37,7 +37,7 @@ func (a *applyContext) create(o *pb.MetaCreate) outcome {
 	return outcome{id: id}
 }
 
-// newSubscription returns the subscription that o creates, without the fields that its log entry determines.
+// newSubscription returns the subscription that o creates, without the fields that depend on the log entry.
 func newSubscription(o *pb.MetaCreate) *Subscription {
 	return &Subscription{
 		Identity: o.Identity, Address: o.Address, Selector: o.Selector, Terminus: o.Terminus,
@@ -69,7 +69,7 @@ func (a *applyContext) addInterest(o *pb.MetaAddInterest) outcome {
 		a.update(o.Id, func(s *Subscription) { s.Retiring = false })
 	}
 	if s.HasInterest {
-		// The operation is a repetition, or an auto-created or bound queue has kept its interest while retiring.
+		// The operation is a retry, or an auto-created or bound queue has kept its interest while retiring.
 		return outcome{}
 	}
 	var epoch uint64
@@ -79,13 +79,15 @@ func (a *applyContext) addInterest(o *pb.MetaAddInterest) outcome {
 	a.update(o.Id, func(s *Subscription) {
 		s.HasInterest = true
 		s.Epoch = epoch
-		// The shard got limits with the cursor. Its version never goes back, and never passes meta's own.
+		// The shard received limits when it started the cursor. ShardLimitsVersion never decreases, and never exceeds
+		// LimitsVersion.
 		s.ShardLimitsVersion = min(max(o.ShardLimitsVersion, s.ShardLimitsVersion), s.LimitsVersion)
 	})
 	return outcome{}
 }
 
-// holdInterest counts one more subscription on an address or pattern. It returns the epoch from which routers know of it.
+// holdInterest counts another subscription on an address or pattern. It returns the epoch from which routers know of the
+// interest.
 func (a *applyContext) holdInterest(address string, isQueue bool) (epoch uint64) {
 	interest := a.interests[address]
 	if interest == nil {
@@ -124,7 +126,7 @@ func (a *applyContext) activate(o *pb.MetaActivate) outcome {
 		return outcome{code: codeStale} // the queue has been deleted since the leader checked; see endUnboundQueue
 	}
 	if hasOld {
-		// The old subscription ends in the entry that activates the new one, so the name never lacks an active one.
+		// The old subscription ends in the entry that activates the replacement, so the name always has an active subscription.
 		a.softDelete(old.ID, "replaced: the same name was attached with another address or selector", o.UndeleteMs)
 	}
 	a.update(o.Id, func(s *Subscription) {
@@ -133,14 +135,14 @@ func (a *applyContext) activate(o *pb.MetaActivate) outcome {
 		s.Epoch = 0
 		s.DetachedAt = a.time
 		s.DetachEvent = connectionClosed
-		// The activation has not waited for lost routers, so they may not know the interest (G2).
+		// The activation has not waited for lost routers, which therefore may not know the interest (G2).
 		s.Losses = a.unknownLosses()
 	})
 	return outcome{}
 }
 
-// unknownLosses returns an unknown loss for each lost router, which may be accepting publishes without storing them. An
-// incarnation that has a successor is certainly dead, because only one process can hold a data directory.
+// unknownLosses returns an unknown loss for each lost router, because such a router may be accepting publishes without storing
+// them. An incarnation that has a successor is skipped: it is certainly dead, because only one process can hold a data directory.
 func (a *applyContext) unknownLosses() []routerLoss {
 	var losses []routerLoss
 	for id, r := range a.routers {
@@ -158,7 +160,7 @@ func (a *applyContext) attach(o *pb.MetaAttach) outcome {
 		return outcome{code: codeNotFound}
 	}
 	if s.Identity.Shared && a.replacements[nameKeyOf(s.Identity)] != 0 {
-		return outcome{code: codeStale} // it is being replaced because it was unused
+		return outcome{code: codeStale} // the subscription was unused, and is being replaced
 	}
 	if o.AfterGen != nil && *o.AfterGen != s.Gen {
 		return outcome{code: codeStale} // another link has attached since the leader decided; see takeover.go
@@ -168,7 +170,7 @@ func (a *applyContext) attach(o *pb.MetaAttach) outcome {
 		s.DetachedAt = 0
 		s.DetachEvent = 0
 		s.FirstDetachedAt = 0
-		if o.Terminus != nil { // nil: the link specifies no lifetime
+		if o.Terminus != nil { // nil if the link specifies no lifetime
 			s.Terminus = o.Terminus
 		}
 		if s.Identity.Shared {
@@ -176,12 +178,12 @@ func (a *applyContext) attach(o *pb.MetaAttach) outcome {
 		}
 		s.LinkRouter = routerOf(o)
 		if r := a.routers[s.LinkRouter]; r == nil || r.LostIndex != 0 {
-			// This router has no lease that could expire. Its link counts as attached only once it registers.
+			// This router has no lease that could expire, so the link counts as attached only once the router registers.
 			s.DetachedAt = a.time
 			s.DetachEvent = routerLost
 		}
 	})
-	// update has changed a copy, so s still describes the previous link.
+	// a.update has changed a copy, so s still describes the previous link.
 	return outcome{gen: s.Gen + 1, previous: s.attachedRouter()}
 }
 
@@ -190,13 +192,14 @@ func (a *applyContext) detach(o *pb.MetaDetach) outcome {
 	event := detachEvent(o.Event)
 	switch {
 	case s == nil || s.State == Removing || s.Identity.Shared:
-		// A shared subscription may have other links. setInUse records when the last one has left.
+		// A shared subscription may have other links. setInUse records when the last link has left.
 		return outcome{code: codeNotFound}
 	case o.Gen != s.Gen:
-		// The report is about an earlier link, and must not start the expiry under the current one.
+		// The report is about an earlier link, and must not start the expiry while a later link is current.
 		return outcome{code: codeStale}
 	case s.DetachedAt != 0 && event <= s.DetachEvent && s.DetachEvent != routerLost:
-		// This scope or a wider one has already ended. routerLost is only a presumption, so any report replaces it.
+		// This event, or the end of a wider scope (link, then session, then connection), is already recorded. routerLost is only
+		// a presumption, so any report replaces it.
 		return outcome{}
 	}
 	a.update(o.Id, func(s *Subscription) {
@@ -220,7 +223,7 @@ func (a *applyContext) setInUse(o *pb.MetaSetInUse) outcome {
 	case o.InUse:
 		a.update(o.Id, func(s *Subscription) { s.DetachedAt, s.DetachEvent = 0, 0 })
 	case s.DetachedAt == 0:
-		// The last link has left. A repeated answer skips this case, so that it does not restart the expiry.
+		// The last link has left. A repeated answer skips this case, and so does not restart the expiry.
 		a.update(o.Id, func(s *Subscription) { s.DetachedAt, s.DetachEvent = a.time, connectionClosed })
 	}
 	return outcome{}

@@ -7,10 +7,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// Meta stores the users, roles and router grants as one document, which the admin API edits by compare-and-set. A change
-// starts an epoch, so routers persist and acknowledge it like a change of policy.
+// Meta stores the users, roles and router grants as one document, which the admin API edits by compare-and-set. A change starts
+// an epoch, so routers persist and acknowledge the change as they do a change of policy.
 
-// authState returns the users, roles and grants in force, and their encoding. The caller must not modify either.
+// authState returns the current users, roles and grants, both decoded and encoded. The caller must not modify either result.
 func (m *Machine) authState() (*auth.State, []byte) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -22,7 +22,7 @@ func (a *applyContext) setAuth(o *pb.MetaSetAuth) outcome {
 	switch {
 	case a.edits.contains(o.EditId): // the retry of a request that succeeded
 	case err != nil || state.Version != a.auth.Version+1:
-		// This is the compare-and-set: the new state must be the direct successor of the one in force.
+		// This is the compare-and-set: the new state must be the direct successor of the current state.
 		return outcome{code: codeStale}
 	default:
 		a.auth = state
@@ -39,7 +39,7 @@ func (as *adminService) getAuth(q *request) {
 	q.respond(&pb.AuthUpdate{State: encoded})
 }
 
-// setAuth responds when every router with a lease has the new state.
+// setAuth replaces the users, roles and grants, and responds when every router with a lease has the new state.
 func (as *adminService) setAuth(q *request, in *pb.SetAuthRequest) {
 	as.proposer.add(&pb.MetaSetAuth{State: in.State, EditId: in.EditId}, func(out outcome) {
 		if out.code != codeOK {
@@ -50,7 +50,8 @@ func (as *adminService) setAuth(q *request, in *pb.SetAuthRequest) {
 	})
 }
 
-// sendAuth sends a router the part of the state that it may know, unless the session has carried it already.
+// sendAuth sends a router the part of the auth state that the router may know, unless that state was already sent on this
+// session.
 func (lt *leaseTable) sendAuth(lease *routerLease) {
 	state, encoded := lt.machine.authState()
 	if lease.sentAuth == state {

@@ -11,13 +11,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// A bound queue is a shared subscription whose list holds its bindings to exchanges. It must be in the shard of the exchanges,
-// and stored messages do not move between shards. So the first binding replaces the queue, which must be empty. Later bindings
-// are edits.
+// A bound queue is a shared subscription whose address is a list of its bindings to exchanges. A bound queue must be in the same
+// shard as the exchanges, and stored messages do not move between shards. The first binding therefore replaces the ordinary
+// queue, which must be empty, with a new subscription. Later bindings are edits of that subscription.
 //
-// The subscription keeps the queue's name, its payer, and the limits of the policy's rule for that name. Only its overflow mode
-// follows the rules for its bindings. Its owner is the user who has bound it.
-// Routers learn that the name is a bound queue, so that they attach its consumers, and reject publishes to it.
+// The subscription keeps the queue's name and payer, and the limits of the policy's rule for that name. Only the overflow mode
+// follows the rules for the bindings. The subscription's owner is the user who bound the queue. Routers learn that the name is a
+// bound queue, so that they can attach consumers to the subscription, and reject publishes to the name.
 
 // queueAddress returns the address at which clients know a queue, bound or not.
 func (s *Subscription) queueAddress() string { return model.QueueAddress(s.Identity.Name) }
@@ -25,13 +25,13 @@ func (s *Subscription) queueAddress() string { return model.QueueAddress(s.Ident
 // hasQueueName reports whether i is a queue, bound or not.
 func hasQueueName(i *pb.Identity) bool { return i.GetQueue() || i.GetBound() }
 
-// isBoundLocked reports whether a bound queue has an address as its name.
+// isBoundLocked reports whether address is the name of a bound queue.
 func (m *Machine) isBoundLocked(address string) bool {
 	s := m.subs[m.names[nameKeyOf(queueIdentity(address))]]
 	return s != nil && s.Identity.Bound
 }
 
-// bind gives a queue its first binding. awaited is the subscription that the request last waited for.
+// bind gives a queue its first binding. awaited is the ID of the subscription that the request last waited for, or 0.
 func (as *adminService) bind(q *request, in *pb.CreateSubscriptionRequest, awaited uint64) {
 	if q.answered {
 		return
@@ -42,7 +42,8 @@ func (as *adminService) bind(q *request, in *pb.CreateSubscriptionRequest, await
 	}
 	queue := as.machine.sub(in.Binds)
 	if queue == nil || queue.State.ended() || !queue.Identity.Queue {
-		// This request or another has replaced it, or it was removed. The caller finds out which, after routers know.
+		// The queue was replaced, by this request or another, or was removed. Respond once the routers know of the change. The
+		// caller then finds out which happened.
 		as.leases.whenAcked(as.machine.Epoch(), func() { q.respond(nil) })
 		return
 	}
@@ -92,8 +93,8 @@ func (s *Subscription) asksForReject(policy *model.Policy) bool {
 		cmp.Or(s.requested().Overflow, ownRule(policy, s.queueAddress()).Defaults.Overflow) == model.OverflowReject
 }
 
-// ownRule returns the policy's rule for an address as the operator has written it, without the fields that it inherits.
-// The result is empty if only the default rule applies. It takes time in proportion to the number of rules.
+// ownRule returns the policy's rule for an address as the operator wrote it, without inherited fields. The result is empty if
+// only the default rule applies. The running time is linear in the number of rules.
 func ownRule(policy *model.Policy, address string) *model.Rule {
 	pattern := policy.For(address).Pattern
 	for i := range policy.Rules {
@@ -117,11 +118,12 @@ func (s *Subscription) expiresOnlyIfEmpty(policy *model.Policy) bool {
 }
 
 // ExpiresOnlyIfEmpty reports whether the named bound queue must be empty to expire. That is the case if the queue inherits
-// expires-after from the default rule, whose value was probably meant for subscriptions. A value that was chosen for the queue
-// also deletes its messages: the client's (x-expires, as at RabbitMQ), an operator's, or that of the rule for the queue's name.
+// expires-after from the default rule, whose value was probably meant for subscriptions. If the value was chosen for this queue,
+// the queue expires even with messages. Such a value comes from the client (x-expires, as in RabbitMQ), from an operator, or from
+// the rule for the queue's name.
 func ExpiresOnlyIfEmpty(policy *model.Policy, name string, requested, effective model.Limits) bool {
 	if model.Bound(effective.ExpiresAfterMS) == 0 {
-		return true // it never expires
+		return true // the queue never expires
 	}
 	rule := ownRule(policy, model.QueueAddress(name))
 	isRequested := model.Bound(requested.ExpiresAfterMS) != 0
@@ -129,7 +131,7 @@ func ExpiresOnlyIfEmpty(policy *model.Policy, name string, requested, effective 
 	return !isRequested && !isFromOwnRule
 }
 
-// renew restarts the expiry of a bound queue. As at RabbitMQ, a client can keep one by declaring it again.
+// renew restarts the expiry of a bound queue. As in RabbitMQ, a client can keep a queue alive by declaring it again.
 func (a *applyContext) renew(o *pb.MetaRenew) outcome {
 	s := a.subs[o.Id]
 	if s == nil || s.State != Active || s.Retiring {
@@ -144,7 +146,8 @@ func (a *applyContext) renew(o *pb.MetaRenew) outcome {
 // checkBindings refuses a list of bindings to which the policy would not let RabbitMQ's clients publish.
 func checkBindings(policy *model.Policy, list string) error {
 	for element := range model.Elements(list) {
-		// A rule that covers the whole element counts only if it is the most specific one.
+		// makesPartAQueue matches a rule that makes some, but not all, of the element's addresses queues. A rule that covers the
+		// whole element applies only if it is the most specific rule, which policy.For returns.
 		makesPartAQueue := func(r model.Rule) bool {
 			return r.IsQueue() && model.Overlap(r.Pattern, element) && !model.Match(r.Pattern, element)
 		}
@@ -160,8 +163,8 @@ func checkBindings(policy *model.Policy, list string) error {
 	return nil
 }
 
-// CheckBindable returns why the policy does not allow the queue at an address to be a bound one, which takes no messages by its
-// name. The policy must be prepared.
+// CheckBindable returns an error that says why the policy does not allow the queue at address to be bound, or nil. A bound queue
+// accepts no messages that are sent to its name. The policy must be prepared (see model.Policy.Prepare).
 func CheckBindable(policy *model.Policy, address string) error {
 	switch {
 	case policy.IsDeadLetterAddress(address):
@@ -188,7 +191,8 @@ func (as *adminService) checkBoundQueues(policy *model.Policy) error {
 	return nil
 }
 
-// CheckBoundQueue refuses a prepared policy that needs the name or the list of one bound queue for something else.
+// CheckBoundQueue refuses a prepared policy that needs the name or the list of bindings of the given bound queue for something
+// else.
 func CheckBoundQueue(policy *model.Policy, name, list string) error {
 	if err := CheckBindable(policy, model.QueueAddress(name)); err != nil {
 		return rpc.Errorf(amqp.ErrCondNotAllowed, "the queue %q is bound to an exchange, which is impossible if %v; "+
@@ -197,11 +201,12 @@ func CheckBoundQueue(policy *model.Policy, name, list string) error {
 	return checkBindings(policy, list)
 }
 
-// endUnboundQueue ends the cursor of the queue that the bound queue s replaces, and then calls done. If that is in use or
-// gone, it undoes the creation of s instead. Once the cursor has ended, its shard refuses the publishes that still arrive.
+// endUnboundQueue ends the cursor of the queue that the bound queue s replaces, and then calls done. If the old queue is in use
+// or gone, endUnboundQueue undoes the creation of s instead. Once the cursor has ended, the shard refuses any publishes that
+// still arrive.
 func (lc *lifecycle) endUnboundQueue(t *task, s, queue *Subscription, done func()) {
 	if queue == nil || queue.State.ended() {
-		// No one expects s any more, so it would fill up unnoticed.
+		// No client expects s to exist anymore, so s would fill up unnoticed.
 		lc.refuseStart(t, s, rpc.Errorf(amqp.ErrCondNotFound, "the queue %q has just been deleted; declare it again", s.Name()))
 		return
 	}

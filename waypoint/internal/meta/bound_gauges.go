@@ -9,7 +9,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 )
 
-// boundGauges returns a gauge for each bound of admission.checkBounds that users share.
+// boundGauges returns a gauge for each bound in admission.checkBounds that all users share.
 func (l *Leader) boundGauges() []prometheus.Collector {
 	cfg := &l.cfg
 	return []prometheus.Collector{
@@ -21,13 +21,13 @@ func (l *Leader) boundGauges() []prometheus.Collector {
 	}
 }
 
-// liveMemory returns the subscription memory without that of ended subscriptions, which give way to new ones.
+// liveMemory returns the memory of all subscriptions except ended ones, which can be evicted to admit new subscriptions.
 func (m *Machine) liveMemory() uint64 {
 	total := m.totalUsage()
 	return total.memory - total.endedMemory
 }
 
-// peakLoad returns the highest load on any address. Only the leader knows it, so it is zero elsewhere.
+// peakLoad returns the highest load on any address. Only the leader has a viewIndex, so the result is zero on a follower.
 func (l *Leader) peakLoad() load {
 	result := make(chan load, 1)
 	l.loop.Do(

@@ -8,14 +8,14 @@ import (
 	"slices"
 )
 
-// checkInvariantsLocked verifies what must hold after every entry.
+// checkInvariantsLocked verifies the invariants that must hold after every log entry.
 func (m *Machine) checkInvariantsLocked() error {
 	counts, queues := map[string]uint64{}, map[string]uint64{}
 	names, used := map[nameKey]uint64{}, map[string]usage{}
 	for _, id := range slices.Sorted(maps.Keys(m.subs)) {
 		s := m.subs[id]
 		used[s.payer()] = used[s.payer()].plus(s.usage())
-		var since uint64 // of the newest interest
+		var since uint64 // the epoch at which the newest interest of s appeared
 		for _, address := range s.interestAddresses() {
 			since = max(since, m.interests[address].GetSince())
 			if s.HasInterest {

@@ -11,11 +11,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// op is one operation of a command: a message of one of the types in pb.MetaOp, which meta.proto documents. It must not be
-// modified once it has been added to the proposer.
+// op is one operation of a command: a message of one of the types in pb.MetaOp, which meta.proto documents. An op must not be
+// modified after proposer.add.
 type op = proto.Message
 
-// maxOps bounds the operations in one command, so that each of them could create a subscription with its own ID.
+// maxOps bounds the operations in one command, so that there are enough IDs even if every operation creates a subscription.
 const maxOps = maxCreatesPerEntry
 
 var (
@@ -31,8 +31,8 @@ var (
 	}()
 )
 
-// encodeCommand encodes operations as one command of a feature level that the cluster has reached. It fails if a string
-// is not valid UTF-8.
+// encodeCommand encodes operations as one command. level must be a feature level that the cluster has reached. Encoding fails if
+// a string is not valid UTF-8.
 func encodeCommand(level uint32, ops ...op) ([]byte, error) {
 	command := &pb.MetaCommand{MinVersion: level}
 	for _, o := range ops {
@@ -43,12 +43,12 @@ func encodeCommand(level uint32, ops ...op) ([]byte, error) {
 	return proto.Marshal(command)
 }
 
-// decodeCommand decodes and validates a command, and returns its operations and its feature level. The error wraps
-// pb.ErrNewer if a newer version may be able to apply the command. Any other error means that it is malformed.
+// decodeCommand decodes and validates a command, and returns its operations and feature level. The error wraps pb.ErrNewer if a
+// newer version may be able to apply the command. Any other error means that the command is malformed.
 func decodeCommand(b []byte) (ops []op, level uint32, err error) {
 	var command pb.MetaCommand
 	if err := unmarshal(b, &command); errors.Is(err, errUnknownField) {
-		// The writer should have raised min_version. Stopping is safe; skipping a command that others apply is not.
+		// The writer should have raised min_version. Stopping is safe, but skipping a command that other replicas apply is not.
 		return nil, 0, fmt.Errorf("%w: %w", pb.ErrNewer, err)
 	} else if err != nil {
 		return nil, 0, err
@@ -120,8 +120,8 @@ func validateLimits(encoded ...[]byte) error {
 
 var errUnknownField = errors.New("unknown field")
 
-// unmarshal is pb.Unmarshal, but also refuses unknown fields. A replica would neither apply them nor write them back, so
-// its state would differ from that of a replica that knows them.
+// unmarshal is like pb.Unmarshal, but also refuses unknown fields. This replica would neither apply nor store such fields, so it
+// would diverge from a replica that knows the fields.
 func unmarshal(b []byte, m pb.Versioned) error {
 	if err := pb.Unmarshal(b, m); err != nil {
 		return err

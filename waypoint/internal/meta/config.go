@@ -37,8 +37,8 @@ type Config struct {
 	Hub     *rpc.Hub
 	Shards  rpc.Caller // calls the shard leaders; normally Hub.UnlessStopped
 
-	// Seed initializes a new cluster. In an existing cluster it is only compared with the state, and differences are
-	// logged as warnings.
+	// Seed initializes a new cluster. In an existing cluster, Seed is only compared with the state, and differences are logged as
+	// warnings.
 	Seed Seed
 
 	// FeatureLevel returns the cluster's feature level; see pb.FeatureLevel. It must not block.
@@ -47,27 +47,29 @@ type Config struct {
 	// Placed reports whether each shard is stored on only some of the members. It must not block.
 	Placed func() bool
 
-	// Trusts reports whether a router may know all users. Others get only those of their grant.
+	// Trusts reports whether a router may know all users. An untrusted router gets only the users that its grant lists.
 	Trusts func(router string) bool
-	// Removed reports whether a router is a former member, which gets no lease and is forgotten once its last one has ended.
+	// Removed reports whether a router is a former member. Such a router gets no new lease, and is forgotten when its last lease
+	// ends.
 	Removed func(router string) bool
 	// Audit writes to the audit log; see auth.Guard.Audit.
 	Audit func(actor auth.Actor, message string, attrs ...any)
-	// DeletionLimiter bounds the rate of those records for one user; see auth.Guard.DeletionLimiter.
+	// DeletionLimiter limits the rate of one user's audit records; see auth.Guard.DeletionLimiter.
 	DeletionLimiter func(user string) *rate.Limiter
-	// Keys serves the requests about the issuers' keys. It is required if there are any such requests.
+	// Keys serves the requests about the keys of token issuers. It may be nil only if no such request is ever sent.
 	Keys KeyFetcher
 
-	// TestHook, if set, is called before each iteration of the loop ("loop"). Tests block in it.
+	// TestHook, if set, is called with "loop" before each iteration of the loop. A test can block in the hook to stall the
+	// leader.
 	TestHook func(step string)
 
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer // default: no metrics
 
-	// Lease is how long a router may go without hearing from the leader. Routers renew it after a third of that. The
-	// default and maximum is 2 s, so that most routers keep a valid lease across a change of leader.
+	// Lease is how long a router may go without hearing from the leader. Routers renew after a third of Lease. The default and
+	// maximum is 2 s, so that most routers keep a valid lease across a failover.
 	Lease time.Duration
-	// TimeScale divides the default of Lease. It is for tests. Zero means 1.
+	// TimeScale divides the default of Lease, to speed up tests. Zero means 1.
 	TimeScale int
 	// MaxSubscriptions bounds the subscriptions in the cluster, including queues. Default: 100,000.
 	MaxSubscriptions int
@@ -87,7 +89,7 @@ type Config struct {
 	Unsafe Unsafe
 }
 
-// Unsafe disables safety mechanisms, so that tests can show that they are needed.
+// Unsafe disables safety mechanisms, so that tests can show that each mechanism is needed.
 type Unsafe struct {
 	// IgnoreLeases activates subscriptions without waiting for the routers, which breaks G2.
 	IgnoreLeases bool

@@ -12,10 +12,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// controller is the meta leader's in-memory state for one period of leadership. It is built from the applied state when
-// the period begins and discarded when it ends. All of its components run on the loop's goroutine and need no locks.
+// controller is the meta leader's in-memory state for one period of leadership. The controller is built from the applied state
+// when the period begins, and discarded when the period ends. All components run on the loop's goroutine and need no locks.
 //
-// Each component owns its state and depends only on components that are declared before it.
+// Each component owns its state and depends only on the components that are declared above it.
 type controller struct {
 	*env
 
@@ -30,7 +30,7 @@ type controller struct {
 	historyReconciler *historyReconciler
 	admission         *admission
 
-	// Request handlers. They keep no state of their own.
+	// The request handlers, which keep no state of their own.
 	queues *queueService
 	links  *linkService
 	losses *lossService
@@ -52,17 +52,17 @@ type env struct {
 	fairQueue  *fairQueue
 }
 
-// audit records, under the owner's name, a committed change that can cost s its backlog. The caller must keep to the
-// owner's Config.DeletionLimiter.
+// audit writes an audit record, under the name of the owner of s, for a committed change that can drop the backlog of s. The
+// caller must respect the owner's Config.DeletionLimiter.
 func (e *env) audit(s *Subscription, message string, attrs ...any) {
 	if s.Identity.Volatile {
-		return // its backlog always ends with its links
+		return // a non-durable backlog is always dropped when the last link ends
 	}
 	subject := []any{"subscription", s.Name(), "id", s.ID, "address", s.Address, "owner", s.Identity.Owner}
 	e.cfg.Audit(auth.Actor{Via: auth.ViaAMQP}, message, append(subject, attrs...)...)
 }
 
-// auditRequest is audit for a change that a link has requested. It calls resume when the owner's pace allows it.
+// auditRequest calls audit for a change that a link has requested, and then calls resume when the owner's rate limit allows.
 func (e *env) auditRequest(s *Subscription, resume func(), message string, attrs ...any) {
 	e.audit(s, message, attrs...)
 	if e.allowDeletion(s) {
@@ -76,12 +76,13 @@ func (e *env) auditRequest(s *Subscription, resume func(), message string, attrs
 	})
 }
 
-// allowDeletion reports whether the pace of the owner of s allows for a record now, and if so counts one.
+// allowDeletion reports whether the rate limit of the owner of s allows an audit record now. If so, the record counts against the
+// limit.
 func (e *env) allowDeletion(s *Subscription) bool {
-	return s.Identity.Volatile || e.cfg.DeletionLimiter(s.Identity.Owner).Allow() // a volatile one is never recorded
+	return s.Identity.Volatile || e.cfg.DeletionLimiter(s.Identity.Owner).Allow() // volatile subscriptions are not audited
 }
 
-// newController builds a controller. It starts serving at once, or in a new cluster as soon as the seed is committed.
+// newController builds a controller, which starts serving at once or, in a new cluster, as soon as the seed is committed.
 func newController(cfg Config, metrics *metrics, l *loop.Epoch) *controller {
 	e := &env{cfg: cfg, machine: cfg.Machine, log: cfg.Logger.With("term", l.Term()), metrics: metrics, loop: l}
 	e.fairQueue = new(fairQueue)
@@ -111,7 +112,7 @@ func newController(cfg Config, metrics *metrics, l *loop.Epoch) *controller {
 	return c
 }
 
-// serve starts accepting sessions and requests, and resumes whatever the previous leader left unfinished.
+// serve starts accepting sessions and requests, and resumes the work that the previous leader left unfinished.
 func (c *controller) serve() {
 	c.log.Debug("leading meta", "epoch", c.machine.Epoch(), "subscriptions", c.machine.count())
 	c.stopServing = c.cfg.Hub.Serve(rpc.MetaGroup, c.loop.Term(), sessionServer{c.leases}).Stop
@@ -126,7 +127,7 @@ func (c *controller) serve() {
 // tickInterval is how often the controller checks timeouts.
 const tickInterval = time.Second
 
-// Step implements loop.State. The proposer runs last, because every other component may add operations to it.
+// Step implements loop.State. The proposer is flushed last, because every other component may queue operations.
 func (c *controller) Step() (sleep time.Duration) {
 	now := c.loop.Now()
 	if !now.Before(c.nextTick) {
@@ -142,7 +143,8 @@ func (c *controller) Step() (sleep time.Duration) {
 	next = earlier(next, c.shardOps.flush(now))
 	c.proposer.flush()
 	if c.fairQueue.hasPending() {
-		// The turns were cut short to attend to leases and commands. Continue without sleeping.
+		// fairQueue.run stopped early so that leases and commands could be handled. Serve the remaining requests without
+		// sleeping.
 		return 0
 	}
 	return next.Sub(now)

@@ -8,10 +8,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// Draft predicts meta's answers to a series of operators' requests under a policy that may not be in force yet. It
-// applies the policy and the users' caps. It does not know the cluster's bounds, which only meta's leader has.
+// Draft predicts meta's responses to a series of operators' requests, under a policy that may not be in force yet. Draft applies
+// the policy and the users' caps, but not the cluster's bounds, which only meta's leader knows.
 //
-// Its errors are *rpc.Error. It is not safe for concurrent use.
+// All errors are *rpc.Error. A Draft is not safe for concurrent use.
 type Draft struct {
 	policy *model.Policy
 	used   map[string]usage        // by payer
@@ -19,7 +19,8 @@ type Draft struct {
 	topics map[string]bool         // the addresses that have durable subscriptions
 }
 
-// NewDraft returns a draft in which the prepared policy is in force, and has adjusted the limits of all subscriptions.
+// NewDraft returns a draft in which policy is in force and the limits of all subscriptions have been adjusted to match. The
+// caller must have called policy.Prepare.
 func NewDraft(policy *model.Policy, all []*pb.SubscriptionInfo) *Draft {
 	d := &Draft{policy: policy, used: map[string]usage{}, limits: map[uint64]model.Limits{}, topics: map[string]bool{}}
 	for i, limits := range PreviewLimits(policy, all) {
@@ -40,7 +41,8 @@ func CreatedByOperator(s *pb.SubscriptionInfo) bool { return s.CreatedBy == crea
 // Limits returns the limits that an existing subscription has in the draft.
 func (d *Draft) Limits(s *pb.SubscriptionInfo) model.Limits { return d.limits[s.Id] }
 
-// Resolve returns the limits of an existing subscription with other operator's limits, before its user's caps apply.
+// Resolve returns the limits that an existing subscription would have if its operator's limits were replaced by operator. The
+// user's caps are not applied.
 func (d *Draft) Resolve(s *pb.SubscriptionInfo, operator model.Limits) model.Limits {
 	limits, _ := resolveFor(d.policy, s.Address, operator.Or(rpc.Limits(s.ClientLimits)), limitsKindOf(s))
 	return restrictVolatile(s.Volatile, limits)
@@ -67,7 +69,7 @@ func (d *Draft) SetLimits(s *pb.SubscriptionInfo, operator model.Limits) error {
 	return nil
 }
 
-// Create adds a subscription whose name is free, and returns its limits.
+// Create adds a subscription to the draft, and returns the limits granted. The name must not be in use.
 func (d *Draft) Create(in *pb.CreateSubscriptionRequest) (model.Limits, error) {
 	c, err := newCreation(d.policy, in)
 	if err != nil {
@@ -91,7 +93,8 @@ func (d *Draft) Create(in *pb.CreateSubscriptionRequest) (model.Limits, error) {
 	return s.Limits, nil
 }
 
-// CheckQueue returns why an address cannot have a queue. existing is its queue, or nil if it needs a new one.
+// CheckQueue returns an error if an address cannot have a queue. existing is the address's current queue, or nil if there is
+// none.
 func (d *Draft) CheckQueue(address string, existing *pb.SubscriptionInfo) error {
 	if err := checkSubscription(queueIdentity(address), address, "", nil); err != nil {
 		return err
@@ -111,8 +114,8 @@ func (d *Draft) CheckQueue(address string, existing *pb.SubscriptionInfo) error 
 	return nil
 }
 
-// OverCaps returns those of the deleted subscriptions whose users have no room to restore them all. Meta then purges
-// some or all of them; see quotaLedger.overQuota.
+// OverCaps returns the deleted subscriptions of each user whose caps leave too little room to restore all of them. Meta will
+// purge some or all of these subscriptions; see quotaLedger.overQuota.
 func (d *Draft) OverCaps(deleted []*pb.SubscriptionInfo) (over []*pb.SubscriptionInfo) {
 	total := maps.Clone(d.used)
 	for _, s := range deleted {

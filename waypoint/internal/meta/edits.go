@@ -2,14 +2,14 @@ package meta
 
 import "slices"
 
-// An edit replaces the policy or the users by compare-and-set. If the leader changes before it responds, the caller
-// sends the edit again. The first attempt may have succeeded, and other edits may have followed it, so the version in force
-// cannot tell a retry from a conflict. Each edit therefore has a random ID, and meta stores the IDs of the latest ones.
+// An edit replaces the policy or the users by compare-and-set. If the leader changes before responding, the caller retries the
+// edit. The first attempt may have succeeded, and other edits may have followed, so the current version cannot distinguish a
+// retry from a conflict. To make retries idempotent, each edit has a random ID, and meta stores the IDs of the latest edits.
 
 // maxRecentEdits bounds recentEdits. A retry that arrives after this many later edits is treated as a new edit.
 const maxRecentEdits = 1024
 
-// recentEdits holds the IDs of the latest edits that succeeded, oldest first. It never holds 0, which means no ID.
+// recentEdits holds the IDs of the latest successful edits, oldest first. The ID 0 means "no ID", and is never stored.
 type recentEdits []uint64
 
 func (r recentEdits) contains(id uint64) bool { return slices.Contains(r, id) }

@@ -20,7 +20,7 @@ func errOverCap(list []model.Adjustment) *rpc.Error {
 	return e
 }
 
-// errLowers refuses a link that would lower limits of s, and has asked not to. lowered describes them.
+// errLowers refuses a link that has set RefuseLowerLimits, and would lower limits of s. lowered describes those limits.
 func errLowers(s *Subscription, lowered string) *rpc.Error {
 	e := rpc.Errorf(amqp.ErrCondPreconditionFailed, "the link would lower the limits of subscription %q: %s; "+
 		"leave those limits out, or change them with posthouse subscription set", s.Name(), lowered)

@@ -8,7 +8,7 @@ import (
 // eventReporter emits an event when a subscription is created, restored or removed.
 type eventReporter struct {
 	*env
-	reported map[uint64]bool // by subscription: true if it was last reported as active, false if as removed
+	reported map[uint64]bool // by subscription ID: true if last reported as active, false if as removed
 }
 
 // opApplied emits the events for one of this leader's operations. Events are best effort: if a leader fails between
@@ -34,7 +34,7 @@ func (er *eventReporter) opApplied(o op, out outcome) {
 func (er *eventReporter) reportActive(id uint64, kind rpc.EventKind) {
 	s := er.machine.sub(id)
 	if s == nil || s.isHistory() || s.State != Active {
-		return // it has ended since, or is a history, which clients do not see
+		return // s has already ended, or is a history, which clients do not see
 	}
 	if active, reported := er.reported[id]; reported && active {
 		return // the operation was a repetition
@@ -55,7 +55,7 @@ func (er *eventReporter) reportRemoved(id uint64) {
 		return
 	}
 	if s.ActivatedIndex == 0 {
-		return // it was never active, so its creation was not reported either
+		return // s was never active, so no creation event was emitted either
 	}
 	if active, reported := er.reported[id]; reported && !active {
 		return // the operation was a repetition

@@ -8,9 +8,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// An exchange's record only remembers its type, for later bindings. Routers never need it; see model.ExchangeAddress.
+// Meta records an exchange only to remember its type for later bindings. Routers never need the record; see
+// model.ExchangeAddress.
 
-// maxExchanges bounds the exchanges of one user. No command lists them, so they must not crowd out subscriptions.
+// maxExchanges bounds the exchanges of one user. Exchanges share the memory bound with subscriptions, and an operator could not
+// find the exchanges that use up the memory, because no CLI command lists exchanges.
 const maxExchanges = 5000
 
 // exchangeUsage returns what an exchange costs its creator.

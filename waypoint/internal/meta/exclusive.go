@@ -11,22 +11,23 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// An exclusive queue is stored like any other, and has the claim of one connection. That connection's router keeps other
-// consumers out, and deletes the queue when the connection ends. Meta deletes it only if the router is gone.
+// An exclusive queue is stored like any other queue, but Identity.Claim names the connection that owns the queue. That
+// connection's router refuses other consumers, and deletes the queue when the connection ends. Meta deletes the queue only if the
+// router is gone.
 
 const (
 	// claimGrace is how long an exclusive queue outlives the lease of its router, so that a brief partition loses nothing.
 	claimGrace = 10 * time.Second
-	// exclusiveTombstone is how long a late message cannot create an exclusive queue again. Clients may declare one for each
-	// request, so it is shorter than the undelete window.
+	// exclusiveTombstone is how long a late message is prevented from recreating a removed exclusive queue. The time is shorter
+	// than the undelete window, because a client may declare an exclusive queue for each request.
 	exclusiveTombstone = 10 * time.Minute
-	// generatedPrefix begins the names that RabbitMQ's clients generate. Such a queue is useless once its client has left.
+	// generatedPrefix begins the queue names that RabbitMQ's clients generate. Such a queue is useless once its client has left.
 	generatedPrefix = "client.gen-"
 
 	removedAsAbandoned = "it was exclusive, and its connection's node is gone"
 )
 
-// abandonedSince returns since when the router of an exclusive queue has had no lease, or false if it has one.
+// abandonedSince reports whether the router of the exclusive queue s has no lease, and since when, in elapsed milliseconds.
 func (m *Machine) abandonedSince(s *Subscription) (at int64, abandoned bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -82,12 +83,12 @@ func (qs *queueService) removeExclusive(s *Subscription, backlog *pb.CursorStats
 	})
 }
 
-// admitClaim reports whether a request may go on with the queue s, which may be nil. If not, it has failed the request, or
-// will call retry.
+// admitClaim reports whether a request may proceed with the queue s, which may be nil. If the result is false, admitClaim has
+// failed the request or will call retry.
 func (qs *queueService) admitClaim(q *request, in *pb.OpenQueueRequest, s *Subscription, retry func()) bool {
 	switch {
 	case s == nil && !in.Declare && (strings.HasPrefix(in.Address, generatedPrefix) || qs.machine.wasExclusive(in.Address)):
-		// A late reply would leave a queue that no one deletes, and that keeps its client from declaring it again.
+		// A late reply would create a queue that is never deleted, and that prevents the client from declaring the name again.
 		q.fail(rpc.Errorf(amqp.ErrCondNotFound, "the queue %q has ended with its connection; only a declaration creates it", in.Address))
 	case s == nil || !in.Declare || proto.Equal(s.Identity.Claim, in.Claim):
 		return true
@@ -95,7 +96,8 @@ func (qs *queueService) admitClaim(q *request, in *pb.OpenQueueRequest, s *Subsc
 		q.fail(rpc.Errorf(amqp.ErrCondPreconditionFailed, "the queue %q exists, and is not exclusive; use another name", s.Name()))
 	default:
 		if _, abandoned := qs.machine.abandonedSince(s); abandoned && in.AutoCreate {
-			// Its client has probably connected again, to another node.
+			// The queue's client has probably reconnected to another node, so remove the old queue without waiting for
+			// claimGrace.
 			qs.abandoned[s.ID] = struct{}{}
 			qs.countBacklogs(qs.machine.Shard(s.Address), []*Subscription{s}, func(_ *Subscription, backlog *pb.CursorStats) {
 				qs.removeExclusive(s, backlog, retry)

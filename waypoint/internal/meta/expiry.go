@@ -9,22 +9,23 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// expirer removes subscriptions that have had no link for too long, and purges deleted ones that can no longer be restored.
+// expirer removes subscriptions that have had no link for too long, and purges deleted subscriptions whose undelete window has
+// closed.
 type expirer struct {
 	*env
 	quotas    *quotaLedger
 	lifecycle *lifecycle
 	checker   *linkChecker
 
-	// pending holds the subscriptions that the next ticks skip: their removal is being committed, or their shard was asked
-	// about them recently.
+	// pending holds the subscriptions that the next ticks skip, because a removal is being committed or the shard was asked
+	// recently.
 	pending map[uint64]struct{}
 
-	pendingTombstones int // whose expiry is being committed
+	pendingTombstones int // the number of tombstones whose expiry is being committed
 }
 
-// expireSubscriptions proposes to remove the subscriptions that have had no link for too long. The time of the entry
-// decides whether they are removed, not this node's clock.
+// expireSubscriptions proposes to remove the subscriptions that have had no link for too long. The time of the log entry, not
+// this node's clock, decides whether a subscription has expired.
 func (ex *expirer) expireSubscriptions(now time.Time) {
 	elapsed := ex.cfg.Group.Now()
 	policy, _ := ex.machine.Policy()
@@ -41,15 +42,15 @@ func (ex *expirer) expireSubscriptions(now time.Time) {
 		onlyIfEmpty := s.expiresOnlyIfEmpty(policy)
 		isAudited := !onlyIfEmpty // as for any queue, an expiry that drops nothing is only logged
 		if isAudited && !ex.allowDeletion(s) {
-			continue // a client can make subscriptions expire at will, so in a flood they wait for a later tick
+			continue // A client can make subscriptions expire at will, so expiries beyond the owner's rate limit wait for a later tick.
 		}
 		ex.pending[id] = struct{}{}
 		switch {
 		case onlyIfEmpty:
-			// Asking first saves the entries that would retire a queue with messages, and return it to service.
+			// Ask the shard first. That saves the log entries for retiring a non-empty queue and returning it to service.
 			unconfirmed = append(unconfirmed, s)
 		case s.Identity.Shared:
-			// Only the shard knows the links, so it must confirm that there are none.
+			// Only the shard knows the links of a shared subscription, so the shard must confirm that none is attached.
 			shared = append(shared, s)
 		case s.DetachEvent == routerLost:
 			// The detach is only presumed. The router may still reach the shard and serve its consumer.
@@ -68,7 +69,7 @@ func (ex *expirer) expireSubscriptions(now time.Time) {
 	}
 }
 
-// expireShared expires those shared subscriptions that their shard still finds unused.
+// expireShared expires each shared subscription in subs that the shard still finds unused.
 func (ex *expirer) expireShared(shard uint32, subs []*Subscription) {
 	ex.checker.check(shard, subs, true, func(inUse map[uint64]bool, err error) {
 		var unused []*Subscription
@@ -85,12 +86,13 @@ func (ex *expirer) expireShared(shard uint32, subs []*Subscription) {
 	})
 }
 
-// expire proposes the expiry. gen is the generation at which a shared subscription was unused. attrs go to the audit log.
+// expire proposes the expiry of a subscription. gen is the generation at which a shared subscription was found unused. attrs are
+// added to the audit record.
 func (ex *expirer) expire(id, gen uint64, attrs ...any) {
 	ex.proposer.add(&pb.MetaExpire{Id: id, Gen: gen}, func(out outcome) {
 		s := ex.machine.sub(id)
 		if s != nil && s.Retiring {
-			// It stays pending for recheckInterval, because it is still overdue if it returns to service.
+			// The queue stays in ex.pending for recheckInterval, because it is still overdue if it returns to service.
 			ex.lifecycle.advance(id)
 			return
 		}
@@ -102,15 +104,15 @@ func (ex *expirer) expire(id, gen uint64, attrs ...any) {
 	})
 }
 
-// joinGrace is how long a link may take to reach its shard after meta has attached it. Before that, its absence from
-// the shard means nothing.
+// joinGrace is how long a link may take to reach its shard after meta has committed the attach. During that time, a shard that
+// does not have the link is no evidence that the link has ended.
 const joinGrace = 10 * time.Second
 
-// recheckInterval is how long the expirer skips a subscription whose shard found it in use or did not respond.
+// recheckInterval is how long the expirer skips a subscription after the shard has found it in use, or has not responded.
 const recheckInterval = time.Minute
 
-// expireIfConfirmed expires those subscriptions for which the shard has no link, unless messages or a pause keep them.
-// It blocks, so it must not run on the loop's goroutine.
+// expireIfConfirmed expires each subscription in subs for which the shard has no link. A queue that expires only if empty is
+// spared if it has messages or is paused. expireIfConfirmed blocks, so it must not run on the loop's goroutine.
 func (ex *expirer) expireIfConfirmed(shard uint32, subs []*Subscription) {
 	var ids []uint64
 	for _, s := range subs {
@@ -140,15 +142,16 @@ func (ex *expirer) expireIfConfirmed(shard uint32, subs []*Subscription) {
 // maxLeaderGrace bounds leaderGrace.
 const maxLeaderGrace = 5 * time.Minute
 
-// leaderGrace returns how long a leader must have been in office before it expires s. There may have been no leader for
-// hours, during which the subscriber could not attach. So it gets its own timeout again, up to maxLeaderGrace.
+// leaderGrace returns how long this node must have been the leader before it expires s. There may have been no leader for hours,
+// during which the subscriber could not attach. The subscriber therefore gets the timeout of s again, up to maxLeaderGrace: 30 s
+// for a timeout of 30 s, and 5 minutes for a timeout of an hour.
 func leaderGrace(s *Subscription) time.Duration {
-	at, _ := s.expiresAt(nil) // the configured timeout, whatever the clocks did
+	at, _ := s.expiresAt(nil) // without a timeline, clock jumps do not affect the timeout
 	return min(time.Duration(at-s.unlinkedSince())*time.Millisecond, maxLeaderGrace)
 }
 
-// purgeDeleted purges the deleted subscriptions whose undelete window has closed. It purges all those of a shard under
-// disk pressure, and the oldest ones of a user who exceeds its caps.
+// purgeDeleted purges the deleted subscriptions whose undelete window has closed. A deleted subscription is purged early if its
+// shard is low on disk space, or, oldest first, if its user exceeds a cap.
 func (ex *expirer) purgeDeleted() {
 	list := ex.machine.deletedSubs()
 	if len(list) == 0 {
@@ -176,10 +179,10 @@ func (ex *expirer) purgeDeleted() {
 	}
 }
 
-// purge proposes to remove a deleted subscription for good, and then calls done, if not nil.
+// purge proposes to remove a deleted subscription permanently, and then calls done, if not nil.
 func (ex *expirer) purge(s *Subscription, earlyReason string, done func()) {
 	if _, ok := ex.pending[s.ID]; ok && done == nil {
-		// A purge is under way. A caller that waits for done proposes a second one, which is harmless.
+		// A purge is already in flight. A caller that waits for done proposes a second purge instead, which is harmless.
 		return
 	}
 	ex.pending[s.ID] = struct{}{}

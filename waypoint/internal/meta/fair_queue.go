@@ -7,20 +7,21 @@ import (
 	"github.com/posthouse/posthouse/router/common/queue"
 )
 
-// fairQueue lets the users take turns on the leader's goroutine, one request at a time (G15). A flood of requests
-// therefore delays only its own user. Leases do not wait here.
+// fairQueue serves the users' requests round-robin on the leader's goroutine, so that a flood of requests delays only the user
+// who sent them (G15). For example, if user A has 10,000 requests queued when user B sends one, B waits for at most one of A's
+// requests. Lease renewals bypass the queue.
 type fairQueue struct {
 	ready    queue.Fair[string, parked] // by user
 	deferred []parked                   // see afterCommand
 
-	// betweenCommands is set during a turn if every command that was proposed has had its outcomes handled.
+	// betweenCommands is true while run serves requests, if the outcomes of every proposed command have been handled.
 	betweenCommands bool
 }
 
-// maxServeTime is the time after which the loop starts no further turn before it has attended to leases and commands.
+// maxServeTime bounds how long run keeps starting requests before the loop handles leases and commands again.
 const maxServeTime = 10 * time.Millisecond
 
-// add calls fn in a turn of the request's user, unless the request is complete by then.
+// add queues fn under the request's user. fn is skipped if the request is already complete when its turn comes.
 func (t *fairQueue) add(q *request, fn func()) {
 	t.ready.Push(q.user, parked{q, fn})
 }
@@ -30,7 +31,7 @@ func (t *fairQueue) afterCommand(q *request, fn func()) {
 	t.deferred = append(t.deferred, parked{q, fn})
 }
 
-// run takes turns for up to maxServeTime. proposing says whether a command is in flight.
+// run serves queued requests for up to maxServeTime. proposing says whether a command is in flight.
 func (t *fairQueue) run(proposing bool) {
 	if !proposing {
 		// No command is in flight, so the quota ledger is exact and the deferred requests can be decided.
@@ -50,7 +51,7 @@ func (t *fairQueue) run(proposing bool) {
 
 func (t *fairQueue) hasPending() bool { return !t.ready.IsEmpty() }
 
-// dropFinished forgets the deferred requests that have timed out, because a command may stay in flight for long.
+// dropFinished discards the deferred requests that have timed out, which would pile up while a slow command is in flight.
 func (t *fairQueue) dropFinished() {
 	t.deferred = slices.DeleteFunc(t.deferred, func(p parked) bool { return p.q.answered })
 }

@@ -2,6 +2,6 @@
 
 package meta
 
-// checksInvariants says whether the state machine checks its invariants after each command. The build tag
-// posthouse_invariants turns that on. Each check reads the whole state in memory, so it suits only tests.
+// checksInvariants says whether Machine checks its invariants after each command. The build tag posthouse_invariants enables the
+// checks. Each check reads the whole in-memory state, which is too slow except in tests.
 const checksInvariants = false

@@ -8,14 +8,14 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 )
 
-// Leader runs the meta controller on this node whenever its replica leads group 0. Every replica has one.
+// Leader runs the meta controller whenever this node's replica leads group 0. Every replica has a Leader.
 type Leader struct {
 	cfg     Config
 	metrics *metrics
 	loop    *loop.Loop
 }
 
-// NewLeader returns a Leader. The caller must call Run, which also releases it.
+// NewLeader returns a Leader. The caller must call Run, which releases the Leader's resources on return.
 func NewLeader(cfg Config) (*Leader, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -34,8 +34,8 @@ func NewLeader(cfg Config) (*Leader, error) {
 // Busy returns the age of the oldest unfinished step: an iteration of the loop or a command in flight. It never blocks.
 func (l *Leader) Busy() time.Duration { return l.loop.Busy() }
 
-// Run follows the group's leadership until ctx is done. When it returns, every pending request has failed as
-// unavailable and all goroutines have exited.
+// Run follows the group's leadership until ctx is done. When Run returns, every pending request has failed as unavailable and all
+// goroutines have exited.
 func (l *Leader) Run(ctx context.Context) error {
 	stop := l.cfg.Group.Watch(l.loop.Lead)
 	select {
@@ -50,8 +50,8 @@ func (l *Leader) Run(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// warnIfConfigDiffers logs where this node's configuration differs from the cluster's state, which takes precedence. A
-// configuration without any policy settings differs in nothing.
+// warnIfConfigDiffers logs where this node's configured policy differs from the cluster's policy, which takes precedence. Nothing
+// is logged if the configuration has no policy settings.
 func (l *Leader) warnIfConfigDiffers() {
 	policy, _ := l.cfg.Machine.Policy()
 	own := &l.cfg.Seed.Policy

@@ -7,21 +7,21 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 )
 
-// leadershipVerifier confirms with a quorum that this node is still the leader. One check is in flight at a time, and callers that
-// arrive meanwhile share the next one.
+// leadershipVerifier confirms with a quorum that this node is still the leader. At most one check is in flight, and the callers
+// that arrive meanwhile share the next check.
 type leadershipVerifier struct {
 	loop  *loop.Epoch
 	group Group
 
-	waiting  []func() // for the next check
+	waiting  []func() // callbacks that wait for the next check
 	inFlight bool
 }
 
 // verifyRetryDelay is the pause after a failed check.
 const verifyRetryDelay = 50 * time.Millisecond
 
-// whenVerified calls fn after a check that started later than this call has succeeded. The state that fn reads is
-// therefore at least as recent as this call.
+// whenVerified calls fn once a check that started after this call has succeeded. The state that fn reads therefore includes
+// everything that was committed before this call.
 func (v *leadershipVerifier) whenVerified(fn func()) {
 	v.waiting = append(v.waiting, fn)
 	v.start()
@@ -50,7 +50,7 @@ func (v *leadershipVerifier) start() {
 func (v *leadershipVerifier) finished(batch []func(), err error) {
 	v.inFlight = false
 	if err != nil {
-		// The callers wait for the next check, ahead of those that arrived meanwhile.
+		// The callers in batch wait for the next check, ahead of the callers that arrived meanwhile.
 		v.waiting = append(batch, v.waiting...)
 	} else {
 		for _, fn := range batch {

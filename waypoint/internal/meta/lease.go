@@ -11,21 +11,25 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// leaseTable grants leases to routers and tracks which epoch each router has acknowledged. A router with a lease trusts
-// that it knows every address whose publishes must be stored. A subscription therefore becomes active only when every
-// router that may hold a lease has acknowledged the epoch of its interest (G2). These rules make that safe:
+// leaseTable grants leases to routers and tracks which epoch each router has acknowledged. A router with a lease trusts that it
+// knows every address whose publishes must be stored. A subscription therefore becomes active only when every router that may
+// hold a lease has acknowledged the epoch of the subscription's interest (G2). These rules make that safe:
 //
-//   - A router counts its lease from sending the renewal. The leader counts it from receiving the renewal, and adds
-//     a tenth for clock drift. So the leader never considers a lease expired while the router still trusts it.
-//   - A lease is granted only after a quorum has verified the leadership since the renewal arrived, and a new leader
-//     assumes that every registered router got a lease at its election. So no lease of a deposed leader outlasts what
-//     its successor assumes.
-//   - A router is registered, and gets its first lease, only when it has acknowledged the newest epoch. Earlier
-//     activations did not wait for it, and a router that connects and then hangs delays none.
-//   - A lease is not renewed while the router has not acknowledged an epoch that is older than one lease. So an
-//     activation waits for at most two leases. Slow disks extend that; see maxLag.
-//   - The expiry of a lease is committed before any subscription becomes active without that router. So every later
-//     leader knows which routers may have bypassed the subscription.
+//   - A router counts a lease from sending the renewal. The leader counts from receiving the renewal, and adds a tenth for clock
+//     drift. So the leader never considers a lease expired while the router still trusts the lease.
+//   - A lease is granted only after a quorum has verified the leadership since the renewal arrived, and a new leader assumes that
+//     every registered router got a lease at the election. So no lease of a deposed leader outlasts the leases that the successor
+//     assumes.
+//   - A router is registered, and gets a first lease, only after acknowledging the newest epoch, because earlier activations did
+//     not wait for that router. So a router that connects and then hangs delays no activation.
+//   - A lease is not renewed while the router has not acknowledged an epoch that is older than Config.Lease. So an activation
+//     waits for at most about two leases, or longer with slow disks; see maxLag.
+//   - The expiry of a lease is committed before any subscription becomes active without that router. So every later leader knows
+//     which routers may have bypassed the subscription.
+//
+// For example, with a lease of 2 s, a router sends a renewal at 0 s, which arrives at 0.1 s, and is then partitioned. The router
+// trusts the lease until 2 s. A subscription that adds an interest at 1 s cannot become active until the leader commits the
+// expiry, at 0.1 + 2.2 = 2.3 s or later.
 type leaseTable struct {
 	*env
 	routers  map[routerID]*routerLease
@@ -71,17 +75,17 @@ func (s sessionServer) Closed(session *rpc.Session, _ error) {
 type routerLease struct {
 	id      routerID
 	session *rpc.Session // nil while disconnected
-	// registered means that the applied state has the router and does not mark it as lost, so activations wait for it.
+	// registered means that the applied state lists the router as not lost, so activations wait for the router.
 	registered bool
-	leased     bool      // it may have held a lease since it was registered
-	expires    time.Time // when its lease has certainly ended
+	leased     bool      // the router may have held a lease since it registered
+	expires    time.Time // when the lease has certainly ended
 	expiring   bool      // the expiry is being committed; no lease is granted meanwhile
 
 	registering    bool // the registration is being committed
 	ackedEpoch     uint64
 	sentEpoch      uint64      // the router's epoch once it has processed everything sent on the session
 	sentEpochKnown bool        // the session's first renewal has arrived
-	sentAuth       *auth.State // the last one sent on the session, or nil
+	sentAuth       *auth.State // the state last sent on the session, or nil
 }
 
 type epochAt struct {
@@ -94,16 +98,16 @@ type epochWait struct {
 	fn    func()
 }
 
-// leaseEnd returns the time by which a lease has certainly ended if its renewal arrived at the given time.
+// leaseEnd returns the time by which a lease has certainly ended if the renewal arrived at the given time.
 func (lt *leaseTable) leaseEnd(at time.Time) time.Time {
 	return at.Add(lt.cfg.Lease + lt.cfg.Lease/10)
 }
 
-// maxLag returns how long a router may take to acknowledge an epoch, and still have its lease renewed. It syncs its table
-// first. A longer lag only delays activations.
+// maxLag returns how long a router may take to acknowledge an epoch and still get renewals. maxLag allows for slow disks, because
+// the router syncs its address table before acknowledging. A higher maxLag is safe, and only delays activations.
 func (lt *leaseTable) maxLag() time.Duration { return lt.cfg.Lease + lt.cfg.Group.DiskAllowance() }
 
-// sessionOpened accepts a router's session, which replaces any earlier one of the same incarnation.
+// sessionOpened accepts a router's session, which replaces any earlier session of the same incarnation.
 func (lt *leaseTable) sessionOpened(s *rpc.Session, hello *pb.Hello) {
 	if hello.Term > lt.loop.Term() {
 		// The router has seen a newer term, so this leader is deposed.
@@ -124,7 +128,7 @@ func (lt *leaseTable) sessionOpened(s *rpc.Session, hello *pb.Hello) {
 	}
 	lt.disconnect(lease, "replaced by a new session")
 	lease.session = s
-	// What the router has received is unknown until its first renewal on this session.
+	// The leader does not know what the router has received until the first renewal on this session arrives.
 	lease.sentEpoch = 0
 	lease.sentEpochKnown = false
 	lease.sentAuth = nil
@@ -156,19 +160,19 @@ func (lt *leaseTable) receive(s *rpc.Session, m rpc.Message, at time.Time) {
 		return
 	}
 	if renew.AckedEpoch > lt.machine.Epoch() {
-		// The router has heard from a newer leader, so this one is deposed and must not respond.
+		// The router has heard from a newer leader, so this leader is deposed and must not respond.
 		lt.disconnect(lease, "acknowledged an epoch that this leader does not know")
 		return
 	}
 	lease.ackedEpoch = max(lease.ackedEpoch, renew.AckedEpoch)
-	// The first renewal of a session says where the updates must start. Later ones may lag behind updates in flight.
+	// The first renewal of a session says where the updates must start. Later renewals may lag behind updates in flight.
 	if !lease.sentEpochKnown || renew.AckedEpoch == 0 { // 0 requests the full state
 		lease.sentEpoch = renew.AckedEpoch
 		lease.sentEpochKnown = true
 	}
 	respond := func() {
 		lt.leadership.whenVerified(func() {
-			// The session may have ended during the verification, and the renewal with it.
+			// If the session has ended during the verification, the renewal is void.
 			if lease.session == s {
 				lt.grant(lease, renew.Id, at)
 			}
@@ -178,21 +182,21 @@ func (lt *leaseTable) receive(s *rpc.Session, m rpc.Message, at time.Time) {
 	case lease.registered && !lease.expiring:
 		respond()
 	case lease.ackedEpoch < lt.machine.Epoch():
-		// The router must catch up before it is registered, because earlier activations did not wait for it. It gets
-		// the changes without a lease.
+		// The router must catch up before registering, because earlier activations did not wait for this router. Send the changes
+		// without a lease.
 		lt.sendLease(lease, renew.Id, 0)
 	case !lease.registering:
-		// The router is up to date. If its registration is already being committed, the renewal that started it gets
+		// The router is up to date. If a registration is already being committed, the renewal that started the registration gets
 		// the response.
 		lt.register(lease, respond)
 	}
 }
 
-// register commits a router's registration and then calls done. Activations wait for the router for one lease from then
-// on, so that it is not treated as partitioned just before it gets its first lease.
+// register commits a router's registration and then calls done. Activations then wait for the router for the length of a lease,
+// so that the router is not treated as partitioned just before getting its first lease.
 func (lt *leaseTable) register(lease *routerLease, done func()) {
 	lease.registering = true
-	// This is applied after any pending expiry, so the router's state starts afresh.
+	// The registration is applied after any pending expiry, so the callback can reset the lease.
 	lt.proposer.add(registerOp(lease.id), func(outcome) {
 		lease.registered = true
 		lease.leased = false
@@ -219,8 +223,8 @@ func (lt *leaseTable) grant(lease *routerLease, renewalID uint64, at time.Time) 
 		// The lease has ended during the verification. Activations are about to stop waiting for this router.
 		return
 	}
-	// The first lease requires the newest epoch. A renewal may lag by maxLag, so that a stream of new epochs does
-	// not cost a healthy router its lease.
+	// The first lease requires the newest epoch. A renewal may lag by maxLag, so that a healthy router keeps its lease during a
+	// stream of new epochs.
 	needed := lt.machine.Epoch()
 	if lease.leased {
 		needed = lt.epochBefore(at.Add(-lt.maxLag()))
@@ -234,15 +238,15 @@ func (lt *leaseTable) grant(lease *routerLease, renewalID uint64, at time.Time) 
 		}
 		durationMS = uint32(lt.cfg.Lease / time.Millisecond)
 	}
-	// Otherwise the router lags too far. Its lease runs out unless it catches up, which bounds the wait of activations.
+	// If durationMS is 0, the router lags too far. Unless the router catches up, the lease expires, which bounds the wait of
+	// activations.
 	lt.sendLease(lease, renewalID, durationMS)
 }
 
-// sendLease sends a router the changes that it needs to reach the current epoch. If durationMS is not 0, it also grants
-// the renewal.
+// sendLease sends a router the changes up to the current epoch. If durationMS is not 0, the update also grants the renewal.
 func (lt *leaseTable) sendLease(lease *routerLease, renewalID uint64, durationMS uint32) {
 	delta := lt.machine.deltaSince(lease.sentEpoch)
-	lt.sendAuth(lease) // read after delta, so it is at least as new as delta.epoch
+	lt.sendAuth(lease) // the users are read after delta, so they are at least as new as delta.epoch
 	since := lease.sentEpoch
 	if delta.full {
 		since = 0
@@ -282,7 +286,7 @@ func (lt *leaseTable) sendLease(lease *routerLease, renewalID uint64, durationMS
 	lease.session.Flush()
 }
 
-// takeAddresses removes as many addresses from the front of list as there is room for, and reduces room by their number.
+// takeAddresses removes and returns up to *room addresses from the front of *list, and reduces *room by the number taken.
 func takeAddresses(list *[]string, room *int) []string {
 	n := min(*room, len(*list))
 	taken := (*list)[:n:n]
@@ -291,14 +295,14 @@ func takeAddresses(list *[]string, room *int) []string {
 	return taken
 }
 
-// announceEpoch sends a new epoch to all routers at once, so that an activation need not wait for their next renewals.
+// announceEpoch sends a new epoch to all routers immediately, so that an activation need not wait for the next renewals.
 func (lt *leaseTable) announceEpoch(epoch uint64) {
 	if epoch <= lt.epochs[len(lt.epochs)-1].epoch {
 		return
 	}
 	now := time.Now()
 	lt.epochs = append(lt.epochs, epochAt{epoch, now})
-	// grant never looks back this far, except at the newest such entry.
+	// Drop the entries that grant no longer needs. The newest old entry stays, because epochBefore may still return its epoch.
 	for len(lt.epochs) > 1 && now.Sub(lt.epochs[1].at) > 2*lt.maxLag() {
 		lt.epochs = lt.epochs[1:]
 	}
@@ -324,7 +328,7 @@ func (lt *leaseTable) expireLeases(now time.Time) (next time.Time) {
 	for router, lease := range lt.routers {
 		switch {
 		case !lease.registered || lease.expiring:
-			// There is no lease to expire. The entry is dropped once no session or pending command uses it.
+			// There is no lease to expire. Drop the entry once no session or pending command refers to it.
 			if !lease.registered && !lease.registering && lease.session == nil {
 				delete(lt.routers, router)
 			}
@@ -338,8 +342,7 @@ func (lt *leaseTable) expireLeases(now time.Time) (next time.Time) {
 }
 
 func (lt *leaseTable) expireLease(lease *routerLease) {
-	// The router gets no lease from now on. It stays registered, and activations wait for it, until the expiry is
-	// committed.
+	// The router gets no further lease. Until the expiry is committed, the router stays registered and activations wait for it.
 	lease.expiring = true
 	s := lease.session
 	removed := lt.cfg.Removed(lease.id.Router)
@@ -357,18 +360,18 @@ func (lt *leaseTable) expireLease(lease *routerLease) {
 		lease.expiring = false
 		lease.leased = false
 		lease.ackedEpoch = 0
-		// A session that was opened during the commit is evidently alive, and stays.
+		// A session that was opened during the commit is evidently alive, so keep that session.
 		if lease.session == s {
 			lt.disconnect(lease, "lease expired") // a live router reconnects
 		}
 	})
-	if removed { // It will never report a loss, so subscriptions that become active from now on must not expect one.
+	if removed { // A removed member never reports a partition loss, so later activations must not expect a report.
 		lt.proposer.add(forgetOp(lease.id), nil)
 	}
 }
 
-// withdraw handles a router's clean shutdown. The router accepts no more publishes, so activations neither wait for it
-// nor record a loss for it.
+// withdraw handles a router's clean shutdown. The router accepts no more publishes, so activations neither wait for the router
+// nor record a partition loss.
 func (lt *leaseTable) withdraw(q *request, in *pb.WithdrawRequest) {
 	router := routerID{Router: in.Router, Incarnation: in.Incarnation}
 	lease := lt.routers[router]
@@ -427,7 +430,7 @@ func (lt *leaseTable) releaseWaiters() {
 	}
 }
 
-// notifyLinkEnded tells a router, if it is connected, to detach a link. This is best effort: the shard notifies the
+// notifyLinkEnded tells a router, if connected, to detach a link. The notice is best effort, because the shard notifies the
 // router too.
 func (lt *leaseTable) notifyLinkEnded(to routerID, sub, gen uint64, condition amqp.Symbol, text string) {
 	lease := lt.routers[to]
@@ -438,8 +441,8 @@ func (lt *leaseTable) notifyLinkEnded(to routerID, sub, gen uint64, condition am
 	lease.session.Flush()
 }
 
-// notifyLoss sends a subscription's partition loss to the router of its latest link. Meta does not know where the
-// consumers of a queue or a shared subscription are, so for those it notifies every router.
+// notifyLoss sends the partition loss of s to the router of the latest link. For a queue or a shared subscription, notifyLoss
+// notifies every router, because meta does not know where the consumers are.
 func (lt *leaseTable) notifyLoss(s *Subscription) {
 	if !s.isShared() {
 		lt.routers[s.LinkRouter].sendLoss(s)
@@ -450,7 +453,7 @@ func (lt *leaseTable) notifyLoss(s *Subscription) {
 	}
 }
 
-// sendLoss sends a subscription's partition loss, if it has any, to a connected router. lease may be nil.
+// sendLoss sends the partition loss of s, if any, to the router, if connected. lease may be nil.
 func (lease *routerLease) sendLoss(s *Subscription) {
 	if lease == nil || lease.session == nil || len(s.Losses) == 0 {
 		return
@@ -459,7 +462,7 @@ func (lease *routerLease) sendLoss(s *Subscription) {
 	lease.session.Flush()
 }
 
-// notifyRemoved tells the router that had a removed subscription's link to detach it.
+// notifyRemoved tells the router that has a removed subscription's link to detach the link.
 func (lt *leaseTable) notifyRemoved(id uint64, out outcome, reason string) {
 	if out.previous != (routerID{}) {
 		lt.notifyLinkEnded(out.previous, id, out.gen, amqp.ErrCondResourceDeleted, reason)
@@ -469,7 +472,8 @@ func (lt *leaseTable) notifyRemoved(id uint64, out outcome, reason string) {
 // forgetAfter is how long a lost router stays in the state.
 const forgetAfter = 10 * time.Minute
 
-// forgetRouters proposes to delete the routers that have been lost for longer than forgetAfter, or were removed.
+// forgetRouters proposes to delete the records of routers that have been lost for longer than forgetAfter, and of lost routers
+// that were removed from the cluster.
 func (lt *leaseTable) forgetRouters() {
 	cutoff := lt.cfg.Group.Now() - forgetAfter.Milliseconds()
 	for _, r := range lt.machine.listRouters() {

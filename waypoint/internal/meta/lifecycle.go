@@ -9,7 +9,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// lifecycle takes each subscription through its steps:
+// lifecycle coordinates the changes to a subscription that span meta, a shard and the routers. The steps are:
 //
 //	creating:    start cursor (shard), add interest (meta), wait for routers, seek to its start (shard),
 //	             report the backlog that it replaces (shards), activate (meta)
@@ -19,10 +19,12 @@ import (
 //
 // "Wait for routers" lasts until every router that may hold a lease has acknowledged the change of interest.
 //
-// Every step is idempotent and the next one is derived from the state, so a new leader continues where the last one
-// stopped. A creation is finished even if no request waits for it any more: an attach without a response may have
-// succeeded, and the client finds the subscription when it retries. Only a removal, or a refusal by the shard, undoes a
-// creation.
+// Every step is idempotent and advance derives the next step from the state, so a new leader continues where the previous leader
+// stopped. For example, if a leader fails after starting a cursor, the next leader finds a Creating subscription without an
+// interest, and harmlessly starts the cursor again.
+//
+// A creation is finished even if no request waits for it any more: an attach without a response may have succeeded, and the
+// client finds the subscription on a retry. Only a removal, or a refusal by the shard, undoes a creation.
 type lifecycle struct {
 	*env
 	leases   *leaseTable
@@ -49,23 +51,23 @@ func newLifecycle(e *env, leases *leaseTable, shardOps *shardCaller, quotas *quo
 // startError returns the error with which the shard refused a new subscription's cursor, or nil.
 func (lc *lifecycle) startError(id uint64) *rpc.Error { return lc.startErrors[id] }
 
-// isOrphan reports whether a queue was found to be in use after the policy had stopped declaring it.
+// isOrphan reports whether a queue is an orphan: the policy no longer declares the queue, but the shard has found it in use.
 func (lc *lifecycle) isOrphan(id uint64) bool {
 	_, ok := lc.orphans[id]
 	return ok
 }
 
-// task exists while a subscription has steps left. It is busy while a step is in progress.
+// task tracks a subscription that has steps left. busy is true while a step is in progress.
 type task struct {
 	busy        bool
 	lastFailure string // why the step last failed, so that each reason is logged once
 }
 
-// advance starts a subscription's next step, unless one is in progress, and retries the requests that are parked on it.
+// advance starts a subscription's next step and retries the parked requests, unless a step is already in progress.
 func (lc *lifecycle) advance(id uint64) {
 	s := lc.machine.sub(id)
 	if s == nil {
-		// The record is gone. The start error is deleted last, because the parked requests read it.
+		// The record is gone. The start error is deleted last, because the parked requests read that error.
 		delete(lc.tasks, id)
 		delete(lc.created, id)
 		delete(lc.orphans, id)
@@ -79,19 +81,19 @@ func (lc *lifecycle) advance(id uint64) {
 		lc.tasks[id] = t
 	}
 	if _, changing := lc.changing[id]; t.busy || changing {
-		// The step or the change of limits calls advance again when it ends.
+		// advance is called again when the step or the change of limits ends.
 		return
 	}
 	// The first case that matches is the next step, so the order matters.
 	switch {
 	case s.State == Creating && !s.HasInterest:
-		// The cursor comes before the interest, so that the shard keeps the first publish that a router sends for it.
+		// The cursor is started before the interest is added, so that the shard keeps the first publish that a router sends.
 		lc.startCursor(t, s)
 	case s.isRunning() && lc.quotas.allowedLimits(s) != s.Limits:
-		limits := lc.quotas.allowedLimits(s) // the policy or the owner's free quota has changed
+		limits := lc.quotas.allowedLimits(s) // the policy or the payer's free quota has changed
 		lc.changeLimits(s, limits, &pb.MetaAdjustLimits{Id: id, Limits: limits.Encode()}, func(outcome) {})
 	case (s.isRunning() || s.State == Deleted) && s.ShardLimitsVersion != s.LimitsVersion:
-		// The shard lacks the latest limits. They also tell it of a deletion or a restoration.
+		// The shard lacks the latest limits. The same update tells the shard of a deletion or a restoration.
 		lc.sendLimits(t, s)
 	case s.State == Creating:
 		// The interest is committed. The subscription becomes active once no router with a lease can bypass it (G2).
@@ -103,28 +105,29 @@ func (lc *lifecycle) advance(id uint64) {
 			})
 		})
 	case s.Pending != nil && s.State != Removing && !s.isRetiring():
-		// A deleted subscription continues too, because it still stores messages and may be restored.
-		// A retiring queue waits, because its cursor may have ended already.
+		// A deleted subscription also finishes its edit, because it still stores messages and may be restored. A retiring queue
+		// waits, because the shard may already have ended the cursor.
 		lc.whenEpochAcked(t, s, func() { lc.rebind(t, s) })
 	case s.State == Deleted:
-		// No step is left until it is purged or restored.
+		// No step is left until s is purged or restored.
 		delete(lc.tasks, id)
 	case s.State == Active && s.Identity.Queue && s.HasInterest && !lc.machine.allowsQueue(s):
 		lc.commitStep(t, id, &pb.MetaRemoveInterest{Id: id}) // the policy changed during the creation
 	case s.isRetiring():
 		lc.retire(t, s)
 	case s.State == Active:
-		// No step is left. The activation has ended the subscription that this one replaces, which now has steps.
+		// No step is left for s. If s replaces another subscription, the activation has ended the old subscription, which must
+		// advance.
 		delete(lc.tasks, id)
 		lc.logActive(s)
 		if s.Replaces != 0 && lc.machine.sub(s.Replaces) != nil {
 			lc.advance(s.Replaces)
 		}
 	case s.HasInterest:
-		// Only Removing remains. Routers stop publishing first.
+		// s is Removing. The interest is removed first, so that routers stop publishing.
 		lc.commitStep(t, id, &pb.MetaRemoveInterest{Id: id})
 	default:
-		// It is Removing and has no interest. The cursor ends once the routers know that.
+		// s is Removing and has no interest. End the cursor once the routers have acknowledged the change.
 		lc.whenEpochAcked(t, s, func() { lc.endCursor(t, s) })
 	}
 	lc.unpark(id)
@@ -139,8 +142,8 @@ func (lc *lifecycle) commitStep(t *task, id uint64, o op) {
 	})
 }
 
-// whenEpochAcked calls fn at once if the routers have acknowledged s.Epoch. Otherwise it waits for them and advances
-// the subscription again instead, because its state may have changed meanwhile.
+// whenEpochAcked calls fn at once if the routers have acknowledged s.Epoch. Otherwise it waits for the acknowledgements and then
+// calls advance instead of fn, because the subscription may have changed meanwhile.
 func (lc *lifecycle) whenEpochAcked(t *task, s *Subscription, fn func()) {
 	if s.Epoch <= lc.leases.minAckedEpoch() {
 		fn()
@@ -175,8 +178,7 @@ func (lc *lifecycle) sendLimits(t *task, s *Subscription) {
 	version := s.LimitsVersion
 	lc.callShard(t, s, &pb.UpdateCursorsRequest{Limits: []*pb.CursorLimits{cursorLimits(s)}}, func(refusal *rpc.Error) {
 		if refusal != nil {
-			// The limits were checked against the policy, so the nodes' versions must disagree. Retrying would not
-			// help.
+			// The limits were checked against the policy, so the nodes must run different versions. Retrying would not help.
 			lc.log.Error("shard refused a subscription's limits", "subscription", s.Name(), "id", s.ID, "error", refusal)
 		}
 		lc.commitStep(t, s.ID, &pb.MetaLimitsApplied{Id: s.ID, Version: version})
@@ -193,11 +195,12 @@ func (lc *lifecycle) endCursor(t *task, s *Subscription) {
 	})
 }
 
-// callShard sends an operation to the subscription's shard, and keeps the task busy until it is done.
+// callShard sends an operation to the shard of s, and keeps the task busy until the shard has applied or refused the operation.
 func (lc *lifecycle) callShard(t *task, s *Subscription, request *pb.UpdateCursorsRequest, done func(refusal *rpc.Error)) {
 	shard := lc.machine.Shard(s.Address)
 	if lc.machine.sub(s.ID) == nil {
-		// A newer leader has removed s since it was read, so the address may have moved to a shard that never had it.
+		// A newer leader has removed s since the caller read it, so the address may have moved to a shard that never had the
+		// cursor.
 		done(nil)
 		return
 	}
@@ -227,8 +230,8 @@ type parked struct {
 	retry func()
 }
 
-// park calls retry after the subscription's next step, unless the request is complete by then. It fails the request
-// if the subscription's shard is stopped.
+// park calls retry after the subscription's next step, unless the request is complete by then. If the subscription's shard is
+// stopped, park fails the request instead.
 func (lc *lifecycle) park(id uint64, q *request, retry func()) {
 	if lc.failIfStopped(id, q) {
 		return
@@ -246,7 +249,7 @@ func (lc *lifecycle) unpark(id uint64) {
 	}
 }
 
-// dropFinishedWaiters forgets the parked requests that have failed.
+// dropFinishedWaiters discards the parked requests that have failed.
 func (lc *lifecycle) dropFinishedWaiters() {
 	for id, list := range lc.parked {
 		if list = slices.DeleteFunc(list, func(p parked) bool { return p.q.answered }); len(list) == 0 {
@@ -257,11 +260,11 @@ func (lc *lifecycle) dropFinishedWaiters() {
 	}
 }
 
-// planLimits returns the wanted limits, reduced to the owner's quota. If that depends on pending operations, it returns
-// false and calls retry later.
+// planLimits returns the wanted limits, reduced to the quota of the paying user. If the result depends on pending operations,
+// planLimits returns false and calls retry later.
 func (lc *lifecycle) planLimits(q *request, s *Subscription, requested, wanted model.Limits, retry func()) (limits model.Limits, ok bool) {
 	policy, _ := lc.machine.Policy()
-	dependsOnEdit := s.checkPendingEdit(policy, requested) != nil // the request must be judged on the new address
+	dependsOnEdit := s.checkPendingEdit(policy, requested) != nil // the request must be checked against the new address
 	if _, changing := lc.changing[s.ID]; changing || dependsOnEdit {
 		lc.park(s.ID, q, retry)
 		return limits, false
@@ -269,11 +272,11 @@ func (lc *lifecycle) planLimits(q *request, s *Subscription, requested, wanted m
 	return lc.quotas.admitLimits(q, s, wanted, retry)
 }
 
-// changeLimits commits o, which sets the subscription's limits to limits. Each change is computed from the previous
-// one, so further changes and steps wait until it has been applied.
+// changeLimits commits o, which sets the limits of s to limits. Further changes and steps of s wait until o has been applied,
+// because each change is computed from the previous limits.
 func (lc *lifecycle) changeLimits(s *Subscription, limits model.Limits, o op, done func(outcome)) {
 	lc.changing[s.ID] = struct{}{}
-	// Only a growth of max-bytes is reserved. A reduction frees quota once it is applied.
+	// Only an increase of max-bytes is reserved. A reduction frees quota once applied.
 	release := lc.quotas.reserve(s.payer(), usage{low: limits.MaxBytes - min(limits.MaxBytes, s.Limits.MaxBytes)})
 	lc.proposer.add(o, func(out outcome) {
 		delete(lc.changing, s.ID)
@@ -284,8 +287,8 @@ func (lc *lifecycle) changeLimits(s *Subscription, limits model.Limits, o op, do
 	})
 }
 
-// logLoweredRequests logs the requested limits of a subscription that a cap has lowered, except for those in known.
-// It is called only when limits are committed, so a link that attaches again with the same request logs nothing.
+// logLoweredRequests logs each requested limit of a subscription that a cap has lowered, unless the limit is in known. It is
+// called only when limits are committed, so a link that reattaches with the same request logs nothing.
 func (lc *lifecycle) logLoweredRequests(id uint64, known []model.LoweredRequest) {
 	s := lc.machine.sub(id)
 	if s == nil {
@@ -303,7 +306,8 @@ func (lc *lifecycle) logLoweredRequests(id uint64, known []model.LoweredRequest)
 func (lc *lifecycle) await(id uint64, q *request, retry func()) {
 	lc.park(id, q, retry)
 	if lc.tasks[id] == nil {
-		// advance retries the parked requests. Posting it keeps that from re-entering the caller.
+		// advance retries the parked requests, including this request. Post the call, so that the retry does not re-enter the
+		// caller.
 		lc.loop.Post(func() { lc.advance(id) })
 	}
 }
@@ -348,8 +352,8 @@ func (lc *lifecycle) commitRemoval(q *request, s *Subscription, o *pb.MetaRemove
 	})
 }
 
-// respondWhenRemoved responds once a subscription's record is gone. Until then publishes and requeued dead letters may still
-// be stored in it, and would be removed with it.
+// respondWhenRemoved responds once a subscription's record is gone. After an earlier response, publishes and requeued dead
+// letters could still be stored in the old subscription, and would be removed along with it.
 func (lc *lifecycle) respondWhenRemoved(q *request, id uint64) {
 	lc.whenRemoved(q, id, func() { q.respond(nil) })
 }
@@ -380,8 +384,9 @@ func cursorStart(s *Subscription) *pb.StartCursor {
 	}
 }
 
-// cursorLimits returns the mutable settings of a subscription's cursor. A deleted subscription never blocks publishers.
-// It keeps any other overflow mode, so that an undelete restores the messages that its owner had chosen to keep.
+// cursorLimits returns the mutable settings of a subscription's cursor. For a deleted subscription, the overflow mode reject
+// becomes drop-oldest, so that publishers are never blocked. Any other mode is kept, so that an undelete restores the messages
+// that the owner had chosen to keep.
 func cursorLimits(s *Subscription) *pb.CursorLimits {
 	limits := s.Limits
 	if s.State == Deleted && limits.Overflow == model.OverflowReject {
@@ -395,5 +400,5 @@ func cursorLimits(s *Subscription) *pb.CursorLimits {
 // Reasons for a removal.
 const (
 	removedByOperator = "removed by an operator"
-	removedOnRequest  = "removed on request" // of an operator or a client; the audit log names the user
+	removedOnRequest  = "removed on request" // by an operator or a client; the audit log names the user
 )

@@ -7,9 +7,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// beginRetiring returns the first step in removing a queue if it is empty. Without an interest, routers withhold
-// publishes to a queue that the policy declares, but would treat an auto-created one as a topic. So that one keeps its
-// interest, and its shard refuses the publishes that arrive after it has ended the cursor.
+// beginRetiring returns the operation that starts to retire a queue, which means removing the queue only if it is empty.
+//
+// A declared queue loses its interest, and routers then withhold publishes. An auto-created queue keeps its interest, because
+// routers would otherwise treat the address as a topic. The shard then refuses any publish that arrives after the cursor has
+// ended.
 func beginRetiring(s *Subscription) op {
 	if s.autoCreated() {
 		return &pb.MetaRetireQueue{Id: s.ID}
@@ -17,22 +19,22 @@ func beginRetiring(s *Subscription) op {
 	return &pb.MetaRemoveInterest{Id: s.ID}
 }
 
-// retireUndeclaredQueues removes the interest of the queues that policy does not allow. Called just before a policy is
-// proposed, it takes effect no later than the policy, so no router stores messages that cannot be consumed.
+// retireUndeclaredQueues removes the interest of the queues that policy does not allow. When called just before policy is
+// proposed, the removals take effect no later than the policy, so no router stores messages that cannot be consumed.
 func (lc *lifecycle) retireUndeclaredQueues(policy *model.Policy) {
 	for _, s := range lc.machine.queuesNotAllowedBy(policy) {
 		lc.proposer.add(&pb.MetaRemoveInterest{Id: s.ID}, func(outcome) { lc.advance(s.ID) })
 	}
 }
 
-// retire removes a retiring queue if its shard finds neither links nor a backlog. Otherwise the queue returns to
-// service if the policy allows it. If not, it stays as an orphan until it is empty, removed or declared again.
+// retire removes a retiring queue if the shard finds neither links nor a backlog. A queue that is in use returns to service if
+// the policy allows the queue. Otherwise the queue stays as an orphan until it is empty, removed or declared again.
 func (lc *lifecycle) retire(t *task, s *Subscription) {
 	lc.whenEpochAcked(t, s, func() {
 		lc.callShard(t, s, &pb.UpdateCursorsRequest{EndIdle: []uint64{s.ID}}, func(busy *rpc.Error) {
 			switch {
 			case busy == nil:
-				// The shard found the queue idle, and has ended its cursor.
+				// The shard found the queue idle, and has ended the cursor.
 				lc.log.Info("removing an unused queue", "address", s.queueAddress(), "id", s.ID)
 				lc.commitStep(t, s.ID, lc.queueRemoval(s, removedAsUnused))
 			case s.Identity.Bound || lc.machine.allowsQueue(s):
@@ -48,11 +50,11 @@ func (lc *lifecycle) retire(t *task, s *Subscription) {
 	})
 }
 
-// removeQueueIfEmpty removes a queue at an operator's request, unless it has a backlog: a queue cannot be undeleted. As
-// in retire, routers stop publishing before the shard checks, so the check sees every accepted message.
+// removeQueueIfEmpty removes a queue at an operator's request. It refuses a queue with a backlog, because a queue cannot be
+// undeleted. As in retire, routers stop publishing before the shard checks, so the check sees every accepted message.
 func (lc *lifecycle) removeQueueIfEmpty(q *request, s *Subscription) {
 	if s.State == Creating || lc.tasks[s.ID] != nil {
-		// A subscription takes one step at a time. Wait for the current one, which may itself remove the queue.
+		// A subscription takes one step at a time. Wait for the current step, which may itself remove the queue.
 		lc.await(s.ID, q, func() {
 			if current := lc.machine.sub(s.ID); current == nil || current.State == Removing {
 				lc.respondWhenRemoved(q, s.ID)
@@ -78,7 +80,7 @@ func (lc *lifecycle) finishQueueRemoval(q *request, t *task, s *Subscription, no
 		q.fail(rpc.Errorf(amqp.ErrCondPreconditionFailed,
 			"queue %q has a backlog or recoverable drops, and a removed queue cannot be restored; "+
 				"pass --now to remove it with its messages", s.Address))
-		lc.advance(s.ID) // retire returns it to service
+		lc.advance(s.ID) // retire returns the queue to service
 		return
 	}
 	lc.log.Info("removing a queue", "address", s.Address, "id", s.ID, "reason", removedByOperator)
@@ -92,10 +94,11 @@ const removedAsUnused = "unused"
 func (lc *lifecycle) queueRemoval(s *Subscription, reason string) *pb.MetaRemove {
 	o := &pb.MetaRemove{Id: s.ID, Reason: reason}
 	if lc.machine.durablePatternOver(s) != "" {
-		// The address is a topic whose messages are stored. A tombstone would keep them from its subscription.
+		// The address also serves as a topic. A tombstone would reject the publishes that the pattern's subscription should get.
 		return o
 	}
-	// An unused queue that the policy declares is removed only to save its record, and the next publish creates it again.
+	// An unused declared queue leaves no tombstone. It is removed only to free the record, and the next publish recreates the
+	// queue.
 	if s.autoCreated() || reason != removedAsUnused {
 		o.UndeleteMs = lc.cfg.UndeleteWindow.Milliseconds()
 	}

@@ -7,7 +7,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// beginRebind commits a pending address and selector. The subscription pays for both views until the rebind has finished.
+// beginRebind commits the start of a rebind, which changes the address or selector of s. Both the old and the new view are
+// charged to the user until the rebind has finished.
 func (lc *lifecycle) beginRebind(s *Subscription, o *pb.MetaBeginRebind, done func()) {
 	target := s.rebound(o)
 	lc.quotas.views.add(target)
@@ -22,7 +23,8 @@ func (lc *lifecycle) beginRebind(s *Subscription, o *pb.MetaBeginRebind, done fu
 	})
 }
 
-// rebind gives a cursor its pending address and selector. It never gives up, because a failed call may have been applied.
+// rebind gives the cursor of s the address and selector in s.Pending. It retries forever, because a failed call may have been
+// applied.
 func (lc *lifecycle) rebind(t *task, s *Subscription) {
 	t.busy = true
 	shard := lc.machine.Shard(s.Address)
@@ -52,7 +54,7 @@ func (lc *lifecycle) rebind(t *task, s *Subscription) {
 
 func (lc *lifecycle) finishRebind(t *task, s *Subscription) {
 	lc.proposer.add(&pb.MetaFinishRebind{Id: s.ID, Version: s.Pending.Version}, func(out outcome) {
-		// It fails if the subscription is being removed. endCursor then releases both views.
+		// The operation fails if the subscription is being removed. endCursor then releases both views.
 		if edited := lc.machine.sub(s.ID); out.code == codeOK && edited != nil {
 			lc.quotas.views.remove(s)
 			lc.leases.notifyLoss(edited)
@@ -65,8 +67,8 @@ func (lc *lifecycle) finishRebind(t *task, s *Subscription) {
 	})
 }
 
-// logOverflowChange logs that a change of bindings has given a bound queue another overflow mode. Removing a binding is never
-// refused, so it can end the mode reject.
+// logOverflowChange logs if a change of bindings has changed a bound queue's overflow mode. Removing a binding is never refused,
+// so a queue can lose the mode reject in this way.
 func (lc *lifecycle) logOverflowChange(before, after *Subscription) {
 	if !after.Identity.Bound {
 		return

@@ -6,14 +6,15 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// reportReplaced gives a new subscription a gap for the backlog of the one that it replaces, if any, and then calls done (G6).
+// reportReplaced gives the new subscription s a gap for the backlog of the subscription that s replaces, if any, and then calls
+// done (G6).
 //
-// The backlog is counted when the new subscription already stores every publish, so that no message falls between the two.
-// The old one ends only with the activation, so a new leader can count again.
+// The old backlog is counted when s already stores every publish, so that each message is either counted or stored. The old
+// subscription ends only when s is activated, so a new leader can count again.
 func (lc *lifecycle) reportReplaced(t *task, s *Subscription, done func()) {
 	old := lc.machine.sub(s.Replaces)
 	if s.Identity.Bound {
-		lc.endUnboundQueue(t, s, old, done) // a queue's backlog is never dropped unasked
+		lc.endUnboundQueue(t, s, old, done) // a queue's backlog is never dropped implicitly
 		return
 	}
 	if old == nil || old.State.ended() {
@@ -35,10 +36,10 @@ func (lc *lifecycle) reportReplaced(t *task, s *Subscription, done func()) {
 					lc.log.Warn("cannot count the backlog of a subscription that is being replaced; retrying",
 						"subscription", s.Name(), "error", err)
 				}
-				lc.advance(s.ID) // counts again
+				lc.advance(s.ID) // retries the count
 				return
 			}
-			// The subscriber has not heard of the old subscription's latest gaps either.
+			// Include the old subscription's gaps that have not been reported to the subscriber yet.
 			unreported := stats[old.ID].GetUnreported() + old.unackedLoss()
 			report := &pb.ShardReportReplaced{Sub: s.ID, Messages: stats[old.ID].GetMessages() + unreported}
 			lc.log.Info("reporting a replaced backlog as a gap", "subscription", s.Name(), "id", s.ID, "messages", report.Messages)

@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// linkService handles the requests that routers make for their subscriber links.
+// linkService handles the requests that routers make on behalf of subscribers' links.
 type linkService struct {
 	*env
 	leases    *leaseTable
@@ -25,8 +25,8 @@ const (
 	maxCapabilityBytes = 256 // in total; small, because a later attach replaces them without admission
 )
 
-// open attaches a link. It finds or creates the subscription, waits until it is active and its shard has the requested
-// limits, and commits a new generation.
+// open attaches a link. It finds or creates the subscription, waits until the subscription is active and the shard has the
+// requested limits, and commits a new generation.
 func (ls *linkService) open(q *request, in *pb.OpenRequest) {
 	if err := checkOpen(in); err != nil {
 		q.fail(err)
@@ -45,7 +45,8 @@ func (ls *linkService) open(q *request, in *pb.OpenRequest) {
 	ls.continueOpen(q, &pendingOpen{in: in})
 }
 
-// isByName reports whether a link gives only the name of its subscription, and takes that as it is.
+// isByName reports whether a link gives only a subscription's name and no address, and so accepts the existing subscription
+// unchanged.
 func isByName(in *pb.OpenRequest) bool { return in.Address == "" }
 
 // checkOpen validates the fields of an open request.
@@ -59,7 +60,7 @@ func checkOpen(in *pb.OpenRequest) error {
 	return checkSubscription(in.Identity, in.Address, in.Selector, in.Terminus)
 }
 
-// canonical drops the container-id and link name from an identity that has a name, since they then only describe the
+// canonical drops the container-id and link name from an identity that has a name, because the two fields then describe only the
 // requesting link.
 func canonical(i *pb.Identity) *pb.Identity {
 	if i.Name != "" {
@@ -74,7 +75,7 @@ func canonical(i *pb.Identity) *pb.Identity {
 type pendingOpen struct {
 	in             *pb.OpenRequest
 	created        bool
-	replaced       uint64 // the subscription that the created one replaces, or 0
+	replaced       uint64 // the ID of the subscription being replaced, or 0
 	limitsRecorded bool   // the link's requested limits have been committed
 	awaited        uint64 // the subscription that the request last waited for
 }
@@ -94,11 +95,11 @@ func checkAllButAddress(identity *pb.Identity, selectorText string, terminus *pb
 	switch {
 	case identity.GetName() == "" && identity.GetLinkName() == "":
 		return rpc.Errorf(amqp.ErrCondInvalidField, "the subscription has no name")
-	case identity.GetName() == "/": // the admin API could not address it
+	case identity.GetName() == "/": // the admin API could not address this name
 		return rpc.Errorf(amqp.ErrCondInvalidField, `a subscription or queue cannot be named "/"; choose another name`)
 	case isReader(identity) != (model.IsReaderName(identity.Name) && !hasQueueName(identity)):
-		// A reader is the subscription of one non-durable link with a start position.
-		// Readers, and only readers, have the prefix. Queues have a separate set of names, so theirs may have it too.
+		// A reader is the subscription of a single non-durable link with a start position. Readers, and only readers, have
+		// model.ReaderPrefix. Queues have a separate set of names, so a queue's name may have the prefix too.
 		return rpc.Errorf(amqp.ErrCondInvalidField, "names that begin with %q are reserved for non-durable readers; choose another name",
 			model.ReaderPrefix)
 	case identity.GetOwner() == model.RetentionOwner:
@@ -128,8 +129,8 @@ func checkAllButAddress(identity *pb.Identity, selectorText string, terminus *pb
 	return rpc.Errorf(amqp.ErrCondInvalidField, "unknown expiry-policy %q", terminus.GetExpiryPolicy())
 }
 
-// continueOpen takes the next step of an open request. It reads the state afresh each time, because anything may have
-// changed since the last step.
+// continueOpen takes the next step of an open request. Each call rereads the state, because anything may have changed since the
+// last step.
 func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 	if q.answered {
 		return
@@ -153,14 +154,14 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 	case current == nil && isByName(o.in):
 		q.fail(errNotFound(displayName(o.in.Identity)))
 	case current == nil:
-		// JMS keeps names with and without a client ID apart, so its links are not refused.
+		// In JMS, names with and without a client ID are distinct, so a link with NamedByLink is not refused.
 		if err := ls.machine.checkNameIsFree(o.in.Identity); err != nil && !o.in.Identity.NamedByLink {
 			q.fail(err)
 			return
 		}
 		ls.create(q, o, nil)
 	case current.State == Creating, current.Retiring:
-		// Links attach only to a subscription that is in service (G2). Its next step may also free the name.
+		// Links attach only to a subscription that is in service (G2). The subscription's next step may also free the name.
 		ls.await(q, o, current.ID)
 	case !current.servesSharing(o.in):
 		q.fail(errSharing(current))
@@ -171,25 +172,26 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 	case current.hasExclusiveLink() && !mayTakeOver(o.in, current):
 		q.fail(errUnconfirmedTakeover(current))
 	case !o.limitsRecorded && current.ClientLimits != rpc.Limits(o.in.Limits).Or(current.ClientLimits):
-		// The link requests new limits. Each request records them only once, so that two links with different limits
-		// cannot overwrite each other forever.
+		// The link requests new limits. Each request records its limits only once, so that two links with different limits cannot
+		// overwrite each other forever.
 		ls.applyClientLimits(q, o, current)
 	case current.ShardLimitsVersion != current.LimitsVersion, ls.quotas.allowedLimits(current) != current.Limits:
-		// The attach is acknowledged only when the limits match the policy and the shard has them.
+		// The attach is acknowledged only when the limits match the policy and have reached the shard.
 		ls.await(q, o, current.ID)
 	default:
 		ls.attach(q, o, current)
 	}
 }
 
-// redefine handles a link that asks for another address or selector than its subscription s has.
+// redefine handles a link whose address or selector differs from that of the existing subscription s.
 func (ls *linkService) redefine(q *request, o *pendingOpen, s *Subscription) {
 	switch {
 	case s.Pending != nil:
-		// The link may ask for the result of the edit.
+		// An edit of s is in progress, and may give s the address and selector that the link asks for.
 		ls.await(q, o, s.ID)
 	case hasExplicitName(s.Identity) || hasExplicitName(o.in.Identity) || isByName(o.in):
-		// Only the JMS rule replaces a subscription. Here the name may be another application's.
+		// Only a subscription that is named after its link is replaced, as JMS requires. An explicit name may belong to another
+		// application.
 		q.fail(errRedefined(s, o.in))
 	case needsAddressCheck(s, o.in):
 		q.fail(errUncheckedAddress(s))
@@ -198,7 +200,7 @@ func (ls *linkService) redefine(q *request, o *pendingOpen, s *Subscription) {
 		// only once the new subscription is active.
 		ls.create(q, o, s)
 	default:
-		// A shared subscription may have other consumers, and is replaced only if its shard finds none.
+		// A shared subscription may have other consumers, so the shard must first confirm that none is attached.
 		refusal := rpc.Errorf(amqp.ErrCondPreconditionFailed, "shared subscription %q is in use with another address or selector; "+
 			"use the same ones, or close its consumers first", s.Name())
 		ls.checker.ifUnused(q, s, true, refusal, func() { ls.create(q, o, s) })
@@ -210,15 +212,15 @@ func needsAddressCheck(s *Subscription, in *pb.OpenRequest) bool {
 	return s.Address != in.Address && s.Address != in.MayReplace
 }
 
-// errUncheckedAddress names the address of s, so that the router can check it and repeat the request.
+// errUncheckedAddress names the address of s, so that the router can check the user's permission there and repeat the request.
 func errUncheckedAddress(s *Subscription) *rpc.Error {
 	err := rpc.Errorf(amqp.ErrCondPreconditionFailed, "subscription %q has another address; attach again", s.Name())
 	err.Info = map[string]string{rpc.InfoReplaces: s.Address}
 	return err
 }
 
-// checkOverflow refuses a link that requests an overflow mode which it may not have. With another mode, its subscription
-// would drop the messages that it asked to keep. s is the link's subscription, or nil.
+// checkOverflow refuses a link that requests an overflow mode that is not allowed. Substituting another mode would drop messages
+// that the link asked to keep. s is the link's subscription, or nil.
 func (ls *linkService) checkOverflow(in *pb.OpenRequest, s *Subscription) *rpc.Error {
 	requested := model.Limits{Overflow: rpc.Limits(in.Limits).Overflow}
 	address := in.Address
@@ -228,10 +230,10 @@ func (ls *linkService) checkOverflow(in *pb.OpenRequest, s *Subscription) *rpc.E
 	grantedEarlier := s != nil && s.Address == address && s.ClientLimits.Overflow == requested.Overflow
 	switch {
 	case in.Reattach:
-		// The client's link is still attached at its edge router, and a new policy ends no link.
+		// The client's link is still attached at the edge router, and a policy change must not end an attached link.
 		return nil
 	case grantedEarlier && s.OperatorLimits.Overflow != model.OverflowUnset:
-		// The operator has overruled the request, so it has no effect. The subscriber must be able to return unchanged.
+		// The operator's setting overrides the requested mode. The subscriber must be able to reattach with an unchanged request.
 		return nil
 	case in.Identity.Volatile && requested.Overflow == model.OverflowReject:
 		return rpc.Errorf(amqp.ErrCondInvalidField, "overflow reject is not allowed: a non-durable subscriber cannot reject publishers; "+
@@ -244,9 +246,9 @@ func (ls *linkService) checkOverflow(in *pb.OpenRequest, s *Subscription) *rpc.E
 	return nil
 }
 
-// findForLink is find for the identity of a link. If its container has no subscription of that link name, the link gets
-// the one that was explicitly named CONTAINER-ID/LINK-NAME. So an operator can create a JMS client's subscription under
-// the name that is displayed for it.
+// findForLink is like find, for the identity of a link. If the link's container has no subscription of that link name, the link
+// gets the subscription that was explicitly named CONTAINER-ID/LINK-NAME. An operator can therefore create a JMS client's
+// subscription in advance, under the name that the CLI would display.
 func (m *Machine) findForLink(i *pb.Identity) (current, replacement *Subscription) {
 	current, replacement = m.find(i)
 	if current != nil || replacement != nil || i.GetName() != "" {
@@ -254,13 +256,13 @@ func (m *Machine) findForLink(i *pb.Identity) (current, replacement *Subscriptio
 	}
 	named, _ := m.find(&pb.Identity{Owner: i.GetOwner(), Name: displayName(i)})
 	if named == nil || !hasExplicitName(named.Identity) {
-		return nil, nil // JMS keeps names with and without a client ID apart
+		return nil, nil // in JMS, names with and without a client ID are distinct
 	}
 	return named, nil
 }
 
-// checkNameIsFree refuses a new name under which its owner's subscription of some container is displayed. The request is
-// most likely meant for that subscription, which it cannot reach.
+// checkNameIsFree refuses a new name of the form CONTAINER-ID/LINK-NAME if the same owner has a subscription with that
+// container-id and link name. The request is most likely meant for that subscription, which an explicit name cannot select.
 func (m *Machine) checkNameIsFree(i *pb.Identity) *rpc.Error {
 	// Both a container-id and a link name may contain '/', so every split is tried.
 	for at, r := range i.Name {
@@ -275,7 +277,7 @@ func (m *Machine) checkNameIsFree(i *pb.Identity) *rpc.Error {
 	return nil
 }
 
-// errRedefined refuses a link that would replace a subscription, and drop its backlog, if either has an explicit name.
+// errRedefined refuses a link that would replace s and drop the backlog, when the link or s has an explicit name.
 func errRedefined(s *Subscription, in *pb.OpenRequest) *rpc.Error {
 	field := "address"
 	stored := s.Address
@@ -291,7 +293,7 @@ func errRedefined(s *Subscription, in *pb.OpenRequest) *rpc.Error {
 		s.Name(), field, stored, requested, field, field)
 }
 
-// errSharing refuses a request that disagrees with s about whether it is shared.
+// errSharing refuses a request whose sharing or durability differs from that of s.
 func errSharing(s *Subscription) *rpc.Error {
 	kind, remedy := "not shared", "leave out the capability shared, posthouse:shared or --shared"
 	if s.Identity.Volatile {
@@ -311,9 +313,9 @@ func (ls *linkService) await(q *request, o *pendingOpen, id uint64) {
 	ls.lifecycle.await(id, q, func() { ls.continueOpen(q, o) })
 }
 
-// checkCreation returns an error unless a link may create the subscription that it has not found.
+// checkCreation returns an error unless a link may create a new subscription.
 func checkCreation(policy *model.Policy, in *pb.OpenRequest) *rpc.Error {
-	// A reader is the subscription of one non-durable link with a start position.
+	// A reader is the subscription of a single non-durable link with a start position.
 	reader := isReader(in.Identity)
 	unstorable := policy.CheckStoredPattern(in.Address)
 	// A link that reattaches after an edge's failover expects its old position. A new subscription would hide the loss.
@@ -321,7 +323,7 @@ func checkCreation(policy *model.Policy, in *pb.OpenRequest) *rpc.Error {
 	case in.Reattach && reader:
 		return rpc.Errorf(amqp.ErrCondResourceDeleted, "the link lost its position in %q while its edge router was disconnected; "+
 			"attach again, starting after the last sequence number that you received", in.Address)
-	case in.Reattach && (!in.Identity.Volatile || in.Start != ""): // otherwise it misses messages like any non-durable receiver
+	case in.Reattach && (!in.Identity.Volatile || in.Start != ""): // any other link just misses messages, like any non-durable receiver
 		return rpc.Errorf(amqp.ErrCondResourceDeleted, "subscription %q was removed or expired while the link's edge router was "+
 			"disconnected; attach again to create a new one", displayName(in.Identity))
 	case in.NoCreate && reader:
@@ -338,7 +340,7 @@ func checkCreation(policy *model.Policy, in *pb.OpenRequest) *rpc.Error {
 	return checkStorable(policy, in.Address)
 }
 
-// create creates the subscription for an open request. old is the subscription that has the name now, or nil.
+// create creates the subscription for an open request. old is the subscription to replace, or nil.
 func (ls *linkService) create(q *request, o *pendingOpen, old *Subscription) {
 	policy, _ := ls.machine.Policy()
 	if err := checkCreation(policy, o.in); err != nil {
@@ -351,7 +353,7 @@ func (ls *linkService) create(q *request, o *pendingOpen, old *Subscription) {
 	}
 	requested := rpc.Limits(o.in.Limits)
 	if isReader(o.in.Identity) && requested.MaxBytes == 0 {
-		// A reader's backlog starts with retained messages, so its default max-bytes allows for the history too.
+		// A reader's backlog starts with retained messages, so the default max-bytes must allow for the history too.
 		requested.MaxBytes = ls.quotas.readerBytes(o.in.Identity.Owner, o.in.Address)
 	}
 	limits, _ := policy.Resolve(o.in.Address, requested)
@@ -380,7 +382,8 @@ func (ls *linkService) create(q *request, o *pendingOpen, old *Subscription) {
 				ls.log.Warn("a link is replacing a durable subscription; the old backlog will be removed",
 					"subscription", old.Name(), "id", old.ID, "new-id", out.id, "owner", old.Identity.Owner,
 					"address", old.Address, "new-address", c.Address, "selector", old.Selector, "new-selector", c.Selector)
-				// The link's router records who it was, but only if the attach succeeds under this leader.
+				// Audit the replacement here. The link's router also writes a record, which names the client, but only if the
+				// attach succeeds under this leader.
 				ls.auditRequest(old, func() { ls.continueOpen(q, o) }, "client is replacing a subscription", "new-id", out.id)
 				return
 			}
@@ -389,7 +392,7 @@ func (ls *linkService) create(q *request, o *pendingOpen, old *Subscription) {
 	})
 }
 
-// applyClientLimits records the limits that a link requests. They take effect except where the operator has set a limit.
+// applyClientLimits records the limits that a link requests. Each limit takes effect unless the operator has set the same limit.
 func (ls *linkService) applyClientLimits(q *request, o *pendingOpen, s *Subscription) {
 	policy, _ := ls.machine.Policy()
 	client := rpc.Limits(o.in.Limits).Or(s.ClientLimits)
@@ -414,9 +417,9 @@ func (ls *linkService) applyClientLimits(q *request, o *pendingOpen, s *Subscrip
 	})
 }
 
-// isLifetimeUnspecified reports whether a link says nothing about its subscription's lifetime, like one that only sets
-// posthouse:subscription. Its source has the defaults, by which it would end with the session (3.5.3). Taking that
-// literally would remove the backlog that the name is meant to preserve.
+// isLifetimeUnspecified reports whether a link says nothing about the subscription's lifetime, for example by setting only
+// posthouse:subscription. The link's source then has the AMQP defaults, by which the subscription would end with the session
+// (section 3.5.3). Taking the defaults literally would remove the backlog that the name is meant to preserve.
 func isLifetimeUnspecified(t *pb.Terminus) bool {
 	return t.GetDurable() == 0 && t.GetTimeout() == 0 && (t.GetExpiryPolicy() == "" || t.GetExpiryPolicy() == "session-end")
 }
@@ -454,8 +457,8 @@ func (ls *linkService) attach(q *request, o *pendingOpen, s *Subscription) {
 	})
 }
 
-// lookup finds a subscription without attaching to it, for a link with a null source. JMS clients unsubscribe with such a
-// link, and ignore an error in the response to its detach, so a subscription in use is refused here.
+// lookup finds a subscription without attaching, for a link with a null source. JMS clients unsubscribe with such a link, and
+// ignore an error in the response to the detach, so a subscription in use must be refused here.
 func (ls *linkService) lookup(q *request, in *pb.LookupRequest) {
 	if q.answered {
 		return
@@ -472,15 +475,15 @@ func (ls *linkService) lookup(q *request, in *pb.LookupRequest) {
 			Loss: s.loss().Proto(), AckedLoss: s.AckedLoss.Proto(),
 		}
 		if hasExplicitName(in.Identity) {
-			q.respond(response) // not a JMS client, so it may be about to receive
+			q.respond(response) // not a JMS client, so the link may want to receive rather than unsubscribe
 			return
 		}
 		ls.checker.ifUnused(q, s, false, errInUse(s), func() { q.respond(response) })
 	}
 }
 
-// remove unsubscribes a link. It responds once the removal is committed and the name is free. The remaining steps
-// follow under whichever leader.
+// remove unsubscribes a link, and responds once the removal is committed and the name is free. This leader or a later leader then
+// takes the remaining steps.
 func (ls *linkService) remove(q *request, in *pb.RemoveRequest) {
 	s := ls.machine.sub(in.Sub)
 	switch {

@@ -13,23 +13,26 @@ import (
 
 // linkChecker asks the shards whether subscriptions are in use.
 //
-// Only a shard knows for certain. Meta hears of a detach later than the client does, and it does not record the links of
-// a shared subscription, because an attach whose response is lost would count forever.
+// Only a shard knows for certain. Meta learns of a detach later than the client does. Meta also does not record the links of a
+// shared subscription, because an attach whose response is lost would count as a link forever.
 //
-// A subscription that must be unused is removed in two steps. The shard finds no link and commits a fence, which refuses
-// every generation that meta has assigned so far. Meta then commits the removal on the condition that it has assigned
-// no further generation. So a link either prevents the removal or is never attached.
+// A removal that requires an unused subscription has two steps:
+//  1. The shard finds no link and commits a fence, which refuses every generation that meta has assigned so far.
+//  2. Meta commits the removal, on the condition that no further generation has been assigned.
+//
+// So a concurrent link either prevents the removal or is never attached. With a fence at generation 5, the shard refuses a late
+// link of generation 5, and a link of generation 6 makes the removal fail.
 type linkChecker struct {
 	*env
 	polling  map[uint32]bool // shards with a poll in flight
 	nextPoll time.Time
 }
 
-// maxChecksPerCall bounds a pb.CheckLinksRequest.
+// maxChecksPerCall bounds the subscriptions in a pb.CheckLinksRequest.
 const maxChecksPerCall = 10_000
 
-// check calls done with those of subs that are in use. They must all be in the given shard. With fence set, the others
-// refuse the links that have a generation already.
+// check asks a shard which of subs are in use, and passes the answer to done. All of subs must be in that shard. If fence is set,
+// the shard fences each unused subscription against the generations assigned so far.
 func (ck *linkChecker) check(shard uint32, subs []*Subscription, fence bool, done func(inUse map[uint64]bool, err error)) {
 	checks := make([]*pb.LinkCheck, len(subs))
 	for i, s := range subs {
@@ -58,7 +61,7 @@ func (ck *linkChecker) check(shard uint32, subs []*Subscription, fence bool, don
 
 // ifUnused calls then if s has no link, and otherwise fails the request with refusal.
 func (ck *linkChecker) ifUnused(q *request, s *Subscription, fence bool, refusal *rpc.Error, then func()) {
-	// Meta need not ask the shard if the subscription never had a link, accepts none, or its only link has detached.
+	// Meta need not ask the shard if s never had a link, if s is not Active, or if the only link has detached.
 	onlyLinkDetached := !s.Identity.Shared && s.attachedRouter() == (routerID{})
 	if s.Gen == 0 || s.State != Active || onlyLinkDetached {
 		then()
@@ -82,11 +85,12 @@ func errInUse(s *Subscription) *rpc.Error {
 	return rpc.Errorf(amqp.ErrCondResourceLocked, "subscription %q is in use; close its consumers before you unsubscribe", s.Name())
 }
 
-// pollIntervalPerSubscription spaces out the polls. They run at every tick up to 10,000 shared subscriptions.
+// pollIntervalPerSubscription spaces out the polls. Up to 10,000 shared subscriptions are polled at every tick, and 100,000 every
+// 10 s.
 const pollIntervalPerSubscription = 100 * time.Microsecond
 
-// poll records which shared subscriptions have lost their last link or have one again, which starts and stops their
-// expiry.
+// poll records which shared subscriptions have lost their last link, which starts the expiry timer, and which have a link again,
+// which stops the timer.
 func (ck *linkChecker) poll(now time.Time) {
 	if now.Before(ck.nextPoll) {
 		return

@@ -11,10 +11,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// lossService records the publishes that partitioned routers did not store, and which of these losses the subscribers
-// have acknowledged.
+// lossService records partition loss: the publishes that partitioned routers accepted without storing. It also records how much
+// of the loss each subscriber has acknowledged.
 //
-// A subscriber learns of its loss from the response to its attach, and from a notice to its router whenever the loss
+// A subscriber learns of the loss from the response to the attach, and from a notice to the subscriber's router whenever the loss
 // changes. Notices are sent again when a router opens a session, so a lost notice is harmless.
 type lossService struct {
 	*env
@@ -32,7 +32,7 @@ func (lo *lossService) ack(q *request, in *pb.AckLossRequest) {
 	})
 }
 
-// report records the publishes that a router accepted without storing them while it had no lease.
+// report records the publishes that a router without a lease accepted and did not store.
 func (lo *lossService) report(q *request, in *pb.ReportLossRequest) {
 	o := &pb.MetaReportLoss{
 		Router: in.Router, Incarnation: in.Incarnation, Period: in.Period, Other: in.Other, Epoch: in.Epoch, Incomplete: in.Incomplete,
@@ -51,7 +51,7 @@ func (lo *lossService) report(q *request, in *pb.ReportLossRequest) {
 func (lo *lossService) commitReport(q *request, in *pb.ReportLossRequest, o *pb.MetaReportLoss) {
 	lo.proposer.add(o, func(out outcome) {
 		if out.code == codeNotFound {
-			// The router retries after this error, and by then it may have registered.
+			// The router retries after this error, and may have registered by then.
 			q.fail(&rpc.UnavailableError{Text: "the router is not registered"})
 			return
 		}
@@ -68,11 +68,11 @@ func (lo *lossService) commitReport(q *request, in *pb.ReportLossRequest, o *pb.
 	})
 }
 
-// maxReportBytes bounds the addresses of one report in the log.
+// maxReportBytes bounds the total size of the addresses in one report in the Raft log.
 const maxReportBytes = 256 << 10
 
-// boundReport returns the counts that fit into maxReportBytes, and adds the remainder to other. It keeps the highest
-// counts, because other is charged to many subscriptions.
+// boundReport returns the counts that fit into maxReportBytes, and adds the remainder to *other. The highest counts are kept,
+// because other has no address and so counts as a loss for many subscriptions.
 func boundReport(counts []*pb.AddressCount, other *uint64) []*pb.AddressCount {
 	counts = slices.Clone(counts)
 	slices.SortStableFunc(counts, func(a, b *pb.AddressCount) int { return cmp.Compare(b.Messages, a.Messages) })

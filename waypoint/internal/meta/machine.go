@@ -30,8 +30,8 @@ type MachineConfig struct {
 
 // Machine is the meta group's state machine. It holds the whole state in memory and implements raft.StateMachine.
 //
-// Its readers are safe for concurrent use. They block for at most one Apply, and see a command as soon as Apply has
-// returned.
+// The methods that read the state are safe for concurrent use. A read blocks for at most one Apply, and sees a command as soon as
+// Apply has returned.
 type Machine struct {
 	state Scanner
 	log   *slog.Logger
@@ -50,7 +50,7 @@ type Machine struct {
 	slots         Slots
 	subs          map[uint64]*Subscription
 	names         map[nameKey]uint64 // the Creating or Active subscription that has each name
-	replacements  map[nameKey]uint64 // the Creating subscription that takes each name over when it becomes active
+	replacements  map[nameKey]uint64 // the Creating subscription that will take over each name
 	interests     map[string]*pb.MetaInterestRecord
 	tombstones    map[string]*pb.MetaTombstoneRecord // by address; see tombstones.go
 	exchanges     map[string]*pb.MetaExchangeRecord  // by name
@@ -59,7 +59,7 @@ type Machine struct {
 	// Indexes, derived from the fields above, so that the controller need not scan all subscriptions.
 	unfinished         map[uint64]struct{}              // subscriptions with a lifecycle step left
 	expiring           map[uint64]struct{}              // subscriptions that have no link and will expire
-	nextExpiry         int64                            // a lower bound on their deadlines
+	nextExpiry         int64                            // a lower bound on the deadlines in expiring
 	nextExpiryTimeline *clustertime.Timeline            // the timeline that nextExpiry was computed on
 	deleted            map[uint64]struct{}              // subscriptions that can be restored
 	shared             map[uint64]struct{}              // Active subscriptions with Identity.Shared
@@ -68,9 +68,9 @@ type Machine struct {
 	byLossRouter       map[routerID]map[uint64]struct{} // subscriptions by each router in their Losses
 	byAddress          map[string]map[uint64]struct{}   // Active and Deleted subscriptions by address
 	durablePatterns    model.PatternMap[*patternUse]    // the patterns of Active durable subscriptions
-	subscribers        subscriberIndex                  // for forwarding rules
+	subscribers        subscriberIndex                  // the subscribers of each address, for forwarding rules
 	accounts           accounts                         // what each user holds
-	interestLogBytes   int                              // the memory of interestLog
+	interestLogBytes   int                              // the memory that interestLog takes
 	interestLog        []interestChange                 // recent changes, oldest first; not stored
 	trimmedEpoch       uint64                           // interestLog lacks the changes up to and including this epoch
 	policyEpoch        uint64                           // the epoch of the last policy change, or 0 after Restore
@@ -130,8 +130,8 @@ func (m *Machine) clear() {
 	m.policyEpoch = 0
 }
 
-// Apply implements raft.StateMachine. It skips a malformed command, as every replica does, and calls Fatal for one that
-// needs a higher feature level. The result is an *applyResult.
+// Apply implements raft.StateMachine. A malformed command is skipped, on every replica alike. For a command that needs a higher
+// feature level, Apply calls MachineConfig.Fatal. The result is an *applyResult.
 func (m *Machine) Apply(b *storage.Batch, e raft.Entry) any {
 	return m.apply(b, e.Index, e.Time, e.Timeline, e.Data)
 }
@@ -147,7 +147,7 @@ func (m *Machine) apply(w writer, index uint64, time int64, timeline *clustertim
 	defer m.mu.Unlock()
 	ops, level, err := decodeCommand(data)
 	if errors.Is(err, pb.ErrNewer) {
-		// Newer replicas apply this command, so skipping it would make this one diverge.
+		// Newer replicas apply this command, so this replica would diverge by skipping the command.
 		m.fatal("cannot apply a command of meta", err)
 	}
 	r := &applyResult{err: err}
@@ -176,14 +176,15 @@ func (m *Machine) apply(w writer, index uint64, time int64, timeline *clustertim
 
 // Applied implements raft.StateMachine.
 func (m *Machine) Applied(uint64) {
-	// Apply must not signal, because its batch is not committed yet, and a flush would miss it.
+	// The signal is sent here rather than in Apply, whose batch is not committed yet, so that a flush after the signal includes
+	// the seed.
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	m.signalSeeded()
 }
 
-// Restore implements raft.StateMachine. It discards the in-memory state and reads the stored one. The error wraps
-// pb.ErrNewer if a record needs a higher feature level.
+// Restore implements raft.StateMachine. It replaces the in-memory state with the stored state. The error wraps pb.ErrNewer if a
+// record needs a higher feature level.
 func (m *Machine) Restore() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -201,7 +202,7 @@ func (m *Machine) Restore() error {
 	if err = errors.Join(err, loadErr); err != nil {
 		return err
 	}
-	// The log of changes is not stored, so a router at an earlier epoch gets the full state.
+	// interestLog is not stored, so a router at an earlier epoch gets the full state.
 	m.trimmedEpoch = m.header.Epoch
 	for _, s := range m.subs {
 		m.addToIndexes(s)
@@ -225,14 +226,14 @@ func (m *Machine) signalSeeded() {
 	}
 }
 
-// addToIndexes adds a subscription to every index that it belongs in. Each change to a subscription is bracketed by
-// removeFromIndexes and addToIndexes, so only these two know the indexes.
+// addToIndexes adds a subscription to every index that applies. Each change to a subscription is bracketed by removeFromIndexes
+// and addToIndexes, so no other function maintains the indexes.
 func (m *Machine) addToIndexes(s *Subscription) {
 	m.accounts.charge(s.payer(), s.usage())
 	k := nameKeyOf(s.Identity)
 	switch {
 	case s.State == Creating && s.Replaces != 0:
-		// The old subscription keeps the name until this one is active.
+		// The old subscription keeps the name until s is active.
 		m.replacements[k] = s.ID
 	case !s.State.ended():
 		m.names[k] = s.ID

@@ -49,7 +49,7 @@ func newMetrics(r prometheus.Registerer, m *Machine) *metrics {
 	return met
 }
 
-// register exports the metrics and some more, until close.
+// register exports the metrics, and the collectors in more, until close is called.
 func (met *metrics) register(more []prometheus.Collector) error {
 	if met.registerer == nil {
 		return nil

@@ -2,9 +2,10 @@ package meta
 
 import "github.com/posthouse/posthouse/router/common/model"
 
-// A client can auto-create a queue at an address that a durable subscription receives through a pattern. That cannot be
-// refused, or one subscription on "jobs/#" would prevent all queues there. But it may be a mistake: no one reads the
-// queue, it fills, and then it rejects the topic's publishers. So such a queue gets a warning, and leaves no tombstone.
+// A client can auto-create a queue at an address that a durable subscription receives through a pattern. Meta cannot refuse the
+// queue, or a single subscription on "jobs/#" would prevent all queues under "jobs/". But the queue may be a mistake: without a
+// consumer, the queue fills up and then rejects the topic's publishers. So meta logs a warning for such a queue, and leaves no
+// tombstone when the queue is removed.
 
 // patternUse counts the active durable subscriptions on one pattern.
 type patternUse struct {
@@ -12,7 +13,7 @@ type patternUse struct {
 	subscriptions int
 }
 
-// countPattern adds change to the use of each pattern of s, if s is an active durable subscription. m.mu is held.
+// countPattern adds change to the patternUse of each pattern of s, if s is an active durable subscription. The caller holds m.mu.
 func (m *Machine) countPattern(s *Subscription, change int) {
 	isDurable := !s.Identity.Volatile && !s.isHistory()
 	if s.State != Active || !isDurable {

@@ -15,7 +15,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// policyVersion returns a hash of an encoded policy. Operators use it for compare-and-set.
+// policyVersion returns a hash of an encoded policy, which operators use for compare-and-set.
 func policyVersion(encoded []byte) string {
 	sum := sha256.Sum256(encoded)
 	return hex.EncodeToString(sum[:6])
@@ -39,7 +39,7 @@ func CheckPolicy(p *model.Policy) error {
 	return nil
 }
 
-// PolicyConflict returns the error for a policy change that is based on a version other than the one in force.
+// PolicyConflict returns the error for a policy change whose base version differs from the version in force.
 func PolicyConflict(inForce, base string) *rpc.Error {
 	return rpc.Errorf(amqp.ErrCondPreconditionFailed, "the policy has changed: version %s is in force, not %s; review the difference, "+
 		"then apply again with the current version or without one", inForce, base)
@@ -58,8 +58,8 @@ func (as *adminService) checkDeadLetterChains(policy *model.Policy) error {
 	return nil
 }
 
-// checkAnycastConflicts refuses a policy that makes an address anycast while it has durable subscriptions, which would silently
-// stop receiving messages. Queues are exempt, because retireUndeclaredQueues handles them.
+// checkAnycastConflicts refuses a policy that makes an address anycast (balanced or closest) while the address has durable
+// subscriptions, which would silently stop receiving messages. Queues are exempt, because retireUndeclaredQueues handles queues.
 func (as *adminService) checkAnycastConflicts(policy *model.Policy) error {
 	current, _ := as.machine.Policy()
 	policy.Prepare()
@@ -84,8 +84,8 @@ func (as *adminService) checkAnycastConflicts(policy *model.Policy) error {
 		len(conflicting), first.Name(), address, policy.For(address).Distribution)
 }
 
-// setPolicy replaces the policy, and responds when every router with a lease has it and its retention is in force. The
-// limits of subscriptions are adjusted afterwards.
+// setPolicy replaces the policy, and responds when every router with a lease has the new policy and the histories match the
+// retention rules. policySweep adjusts the limits of subscriptions afterwards.
 func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 	policy, err := model.DecodePolicy(in.Policy)
 	if err != nil {
@@ -98,7 +98,8 @@ func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 	}
 	encoded := policy.Encode()
 	if as.machine.hasAppliedEdit(in.EditId) {
-		// The first attempt passed the checks below. It may have changed any history, so the retry waits for all.
+		// This is a retry, and the first attempt passed the checks below. That attempt may have changed any history, so wait for
+		// all histories.
 		as.respondWhenInForce(q, encoded, nil)
 		return
 	}
@@ -112,8 +113,8 @@ func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 		q.fail(PolicyConflict(version, in.Base)) // Apply checks this too, but by then queues would have been retired.
 		return
 	}
-	// An address that has a subscription must keep its shard. Apply checks this too. Pending creations count because
-	// they are applied before the policy.
+	// An address that has a subscription must keep its shard. Apply checks this too. Pending creations count, because they are
+	// applied before the policy.
 	if moved := as.machine.movedBy(policy, as.quotas.pendingAddresses()); len(moved) > 0 {
 		q.fail(errMoved(moved))
 		return
@@ -126,7 +127,8 @@ func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 		}
 	}
 	var unaffected map[uint64]bool
-	if isRepeated := bytes.Equal(current, encoded); !isRepeated { // the first command may have changed any history
+	// A repeated command waits for all histories, because the first command may have changed any history.
+	if isRepeated := bytes.Equal(current, encoded); !isRepeated {
 		var refusal *rpc.Error
 		if unaffected, refusal = as.historyReconciler.checkStopped(policy); refusal != nil {
 			q.fail(refusal)
@@ -156,8 +158,8 @@ func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 	})
 }
 
-// respondWhenInForce responds with a committed policy once the routers and the histories follow it, or a later one. It does
-// not wait for the histories whose IDs are in unaffected.
+// respondWhenInForce responds with a committed policy once the routers and the histories follow that policy or a later policy. It
+// does not wait for the histories whose IDs are in unaffected.
 func (as *adminService) respondWhenInForce(q *request, encoded []byte, unaffected map[uint64]bool) {
 	response := &pb.PolicyResponse{Version: policyVersion(encoded), Policy: encoded}
 	as.historyReconciler.whenInForce(q, unaffected, func() {
@@ -165,7 +167,7 @@ func (as *adminService) respondWhenInForce(q *request, encoded []byte, unaffecte
 	})
 }
 
-// maxPolicyBytes bounds an encoded policy, which must fit into one packet (rpc.MaxPacketBytes) and one log entry. It
+// maxPolicyBytes bounds an encoded policy, which must fit into one packet (rpc.MaxPacketBytes) and one log entry. The bound
 // allows for more than ten thousand rules.
 const maxPolicyBytes = 2 << 20
 

@@ -6,9 +6,9 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// policySweep brings the limits of all subscriptions in line with the policy. It runs after a policy change and when a
-// leader starts. It only compares the allowed limits with those in force, so its progress need not be stored.
-// Subscriptions that are created or changed during a sweep are checked by lifecycle.advance.
+// policySweep brings the limits of all subscriptions in line with the policy, after a policy change and when a leader starts. A
+// sweep only compares the allowed limits with the limits in force, so a new leader can start over and no progress is stored.
+// lifecycle.advance checks the subscriptions that are created or changed during a sweep.
 type policySweep struct {
 	*env
 	quotas    *quotaLedger
@@ -21,16 +21,15 @@ type policySweep struct {
 const (
 	// sweepBatch bounds the subscriptions checked in one step, so that leases and requests are not delayed.
 	sweepBatch = 1000
-	// maxSweepBacklog is the proposer's backlog at which the sweep pauses, because attaches queue behind its
-	// operations.
+	// maxSweepBacklog is the proposer's backlog at which the sweep pauses, because attaches queue behind the sweep's operations.
 	maxSweepBacklog = 500
 )
 
 // restart starts a sweep from the beginning.
 func (ps *policySweep) restart() { ps.pending = ps.machine.ids() }
 
-// step checks the next batch. It returns when it must be called again, or zero if it can wait for the loop's next
-// iteration.
+// step checks the next batch, and returns the time at which step must run again. Zero means that the loop need not wake for the
+// sweep.
 func (ps *policySweep) step(now time.Time) (next time.Time) {
 	if len(ps.pending) == 0 {
 		return time.Time{}
@@ -38,7 +37,7 @@ func (ps *policySweep) step(now time.Time) (next time.Time) {
 	n := 0
 	for ; n < min(sweepBatch, len(ps.pending)) && ps.proposer.backlog() < maxSweepBacklog; n++ {
 		if s := ps.machine.sub(ps.pending[n]); s != nil && s.State == Active && ps.quotas.allowedLimits(s) != s.Limits {
-			// advance commits the allowed limits, and then sends them to the shard.
+			// advance commits the allowed limits and sends them to the shard.
 			ps.changed++
 			ps.warnOfLostReject(s)
 			ps.lifecycle.advance(s.ID)
@@ -59,7 +58,7 @@ func (ps *policySweep) step(now time.Time) (next time.Time) {
 	return time.Time{}
 }
 
-// warnOfLostReject logs that the policy is about to take the overflow mode reject from s, if it is.
+// warnOfLostReject logs a warning if s is about to lose the overflow mode reject because of the policy.
 func (ps *policySweep) warnOfLostReject(s *Subscription) {
 	allowed := ps.quotas.allowedLimits(s).Overflow
 	if s.Limits.Overflow == model.OverflowReject && allowed != model.OverflowReject {

@@ -7,8 +7,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// CheckPriority refuses a request for priority-delivery on a backlog that keeps the order of publishing (G3). A default of
-// the policy is not a request: dispatch ignores it for as long as the backlog is ordered. A queue counts as shared.
+// CheckPriority refuses a request for priority-delivery on a backlog that must keep the order of publishing (G3). A default from
+// the policy is not a request: dispatch ignores the default while the backlog is ordered. shared must be true for a queue.
 func CheckPriority(requested, effective model.Limits, shared bool) error {
 	switch {
 	case requested.PriorityDelivery != model.On:
@@ -23,16 +23,16 @@ func CheckPriority(requested, effective model.Limits, shared bool) error {
 	return nil
 }
 
-// affectsPriority reports whether a request needs CheckPriority. Others must not fail for a conflict that a new policy
-// has caused.
+// affectsPriority reports whether a request needs CheckPriority. Other requests must not fail because of a conflict that a new
+// policy has caused.
 func affectsPriority(request model.Limits) bool {
 	return request.PriorityDelivery != 0 || request.MaxActiveConsumers != 0
 }
 
-// checkPriority is CheckPriority for a link. s is its subscription, or nil.
+// checkPriority calls CheckPriority for a link. s is the link's subscription, or nil.
 func (ls *linkService) checkPriority(in *pb.OpenRequest, s *Subscription) error {
 	requested := rpc.Limits(in.Limits)
-	// A link that reattaches is still attached at its edge router, and a new policy ends no link.
+	// A link that reattaches is still attached at the edge router, and a policy change must not end an attached link.
 	if in.Reattach || !affectsPriority(requested) {
 		return nil
 	}

@@ -8,9 +8,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 )
 
-// proposer batches operations into Raft commands. One command is in flight at a time, and the operations that arrive
-// meanwhile form the next one. A single operation is therefore never delayed, and ten thousand new subscriptions take
-// only tens of entries.
+// proposer batches operations into Raft commands. At most one command is in flight, and the operations that arrive meanwhile form
+// the next command. An operation on an idle leader is therefore not delayed, and ten thousand new subscriptions take only tens of
+// log entries.
 type proposer struct {
 	loop  *loop.Epoch
 	log   *slog.Logger
@@ -32,8 +32,8 @@ const (
 	opFramingBytes  = 8         // approximate size of the tags and lengths around an operation
 )
 
-// add queues an operation. Operations are applied in the order added. done, if not nil, receives the outcome; it is
-// never called if the leadership ends first.
+// add queues an operation. Operations are applied in the order added. done, if not nil, receives the outcome, but is never called
+// if the leadership ends first.
 func (p *proposer) add(o op, done func(outcome)) {
 	p.queue = append(p.queue, proposal{o, done})
 }
@@ -41,7 +41,7 @@ func (p *proposer) add(o op, done func(outcome)) {
 // backlog returns the number of operations that have not been proposed yet.
 func (p *proposer) backlog() int { return len(p.queue) }
 
-// flush proposes the next command, unless one is in flight.
+// flush proposes the next command, unless a command is in flight.
 func (p *proposer) flush() {
 	if p.loop.Proposing() || len(p.queue) == 0 {
 		return
@@ -56,7 +56,7 @@ func (p *proposer) flush() {
 	p.queue = p.queue[len(ops):]
 	data, err := encodeCommand(p.level(), ops...)
 	if err != nil {
-		// Requests are decoded from formats that guarantee UTF-8, so this is a bug. Starting over fails the pending
+		// Requests are decoded from formats that guarantee UTF-8, so this is a bug. Restarting the controller fails the pending
 		// requests and leaves no component waiting for an outcome.
 		p.log.Error("meta could not encode a command", "error", err)
 		p.loop.Restart("a command could not be encoded")

@@ -15,17 +15,18 @@ import (
 
 // queueService handles the requests for queues.
 //
-// A queue is an ordinary subscription that Operator owns and that all consumers of the address share. It is created on
-// first use: when the policy declares the address as a queue, or when a client expects a queue at an address whose policy
-// leaves the type open. Routers learn of such an auto-created queue only through its interest, so it keeps the interest
-// until it is really removed.
+// A queue is an ordinary subscription that Operator owns and that all consumers of the address share. A queue is created on first
+// use, in two cases:
+//   - A declared queue is at an address to which the policy gives the type queue.
+//   - An auto-created queue is at an address where a client expects a queue, and the policy sets no type. Routers learn of such a
+//     queue only through the interest, so the queue keeps its interest until the removal is certain.
 type queueService struct {
 	*env
 	leases    *leaseTable
 	admission *admission
 	lifecycle *lifecycle
 
-	abandoned map[uint64]struct{} // the exclusive queues whose removal is under way
+	abandoned map[uint64]struct{} // the exclusive queues that are being removed
 }
 
 // Values of Subscription.CreatedBy.
@@ -39,22 +40,22 @@ func (s *Subscription) autoCreated() bool {
 	return hasQueueName(s.Identity) && s.CreatedBy == createdByLink
 }
 
-// IsDefinedByClient reports whether a client has made the address of s a queue, or has chosen its limits.
+// IsDefinedByClient reports whether a client has made the address of s a queue, or has chosen the limits of s.
 func (s *Subscription) IsDefinedByClient() bool {
 	return s.autoCreated() || s.ClientLimits != model.Limits{}
 }
 
-// isRetiring reports whether s is a queue that will be removed, or put back into service if it is still in use.
+// isRetiring reports whether s is a queue that will be removed if unused, and otherwise returned to service.
 func (s *Subscription) isRetiring() bool {
 	return hasQueueName(s.Identity) && s.State == Active && (!s.HasInterest || s.Retiring)
 }
 
-// limitsKind selects the built-in limits of a subscription.
+// limitsKind holds the properties of a subscription that determine which built-in limits apply; see resolveFor.
 type limitsKind struct {
 	queue       string // the address whose rule applies to a queue, bound or not; empty for a subscription
 	autoCreated bool
 	bound       bool
-	hasLength   bool // its client has declared a length limit
+	hasLength   bool // the client has declared max-messages for the queue
 }
 
 func (s *Subscription) limitsKind() limitsKind {
@@ -65,7 +66,7 @@ func (s *Subscription) limitsKind() limitsKind {
 		hasLength: s.ClientLimits.MaxMessages != 0}
 }
 
-// limitsKindOf is Subscription.limitsKind.
+// limitsKindOf is like Subscription.limitsKind, for a pb.SubscriptionInfo.
 func limitsKindOf(s *pb.SubscriptionInfo) limitsKind {
 	if !s.HasQueueName() {
 		return limitsKind{}
@@ -83,16 +84,16 @@ func (s *Subscription) queueAllowedBy(policy *model.Policy) bool {
 // Operator is the owner of all queues. No user name begins with $.
 const Operator = auth.QueueOwner
 
-// defaultQueueExpiry is how long a declared queue may stay unused if the policy sets no expires-after. It keeps
-// addresses with random names from filling the cluster.
+// defaultQueueExpiry is how long a declared queue may stay unused if the policy sets no expires-after. The default keeps queues
+// with random names from filling the cluster.
 const defaultQueueExpiry = 24 * time.Hour
 
 func queueIdentity(address string) *pb.Identity {
 	return &pb.Identity{Owner: Operator, Name: model.QueueName(address), Queue: true}
 }
 
-// open finds or creates the queue at an address, and responds when every router with a lease knows of it.
-// created is the subscription that this request has created, and awaited the one that it last waited for.
+// open finds or creates the queue at an address, and responds when every router with a lease knows of the queue. created is the
+// ID of the subscription that this request has created, and awaited is the ID that the request last waited for. Either may be 0.
 func (qs *queueService) open(q *request, in *pb.OpenQueueRequest, created, awaited uint64) {
 	if q.answered {
 		return
@@ -118,7 +119,7 @@ func (qs *queueService) open(q *request, in *pb.OpenQueueRequest, created, await
 	needsNewRouter := s != nil && (s.Identity.Bound || s.Identity.Claim != nil)
 	switch {
 	case needsNewRouter && !in.Declare && in.FeatureLevel < storage.ExchangesLevel:
-		// The router would take it for an ordinary queue.
+		// An older router would mistake s for an ordinary queue.
 		q.fail(rpc.Errorf(amqp.ErrCondNotImplemented, "the queue %q is bound or exclusive; upgrade this router to use it", s.Name()))
 	case replacement != nil:
 		qs.lifecycle.await(replacement.ID, q, retry) // the queue is getting its first binding
@@ -126,7 +127,8 @@ func (qs *queueService) open(q *request, in *pb.OpenQueueRequest, created, await
 		policy, _ := qs.machine.Policy()
 		c := newQueue(policy, address, in.User)
 		if qs.isDeadLetterQueueOfUser(policy, address) {
-			// Its size must not depend on who uses it first, and there are no more of these than users.
+			// Charge no user: the queue's size must not depend on its first user, and the number of users already bounds such
+			// queues.
 			c.Creator = ""
 		}
 		c.Identity.Claim = in.Claim
@@ -148,9 +150,9 @@ func (qs *queueService) open(q *request, in *pb.OpenQueueRequest, created, await
 			})
 		}
 	case s.State == Creating || s.isRetiring() || (s.Identity.Queue && !qs.machine.allowsQueue(s)):
-		// The queue is not in service. Its next steps activate it, return it to service or remove it.
+		// The queue is not in service. Wait until the lifecycle has activated the queue, returned it to service or removed it.
 		qs.lifecycle.await(s.ID, q, func() { qs.open(q, in, created, s.ID) })
-	case s.Epoch > qs.leases.minAckedEpoch(): // its interest was removed and has been added again
+	case s.Epoch > qs.leases.minAckedEpoch(): // the interest was removed and has been added again
 		qs.leases.whenAcked(s.Epoch, func() { qs.open(q, in, created, s.ID) })
 	default:
 		response := &pb.OpenQueueResponse{
@@ -160,7 +162,7 @@ func (qs *queueService) open(q *request, in *pb.OpenQueueRequest, created, await
 		if _, expires := s.expiresAt(nil); expires && in.Declare {
 			qs.proposer.add(&pb.MetaRenew{Id: s.ID}, func(out outcome) {
 				if out.code != codeOK {
-					retry() // the expiry came first
+					retry() // the queue expired before the renewal was applied
 					return
 				}
 				q.respond(response)
@@ -171,12 +173,12 @@ func (qs *queueService) open(q *request, in *pb.OpenQueueRequest, created, await
 	}
 }
 
-// ensureDeclaredQueues calls then once the queues that the policy declares at the addresses of a partition report are
-// active. A declared queue exists only from its first use, and the report needs it to record the loss. A queue that cannot
+// ensureDeclaredQueues activates the queues that the policy declares at the addresses of a partition loss report, and calls then.
+// A declared queue exists only after its first use, but the loss can only be recorded on an existing queue. A queue that cannot
 // be created is skipped.
 func (qs *queueService) ensureDeclaredQueues(q *request, reported []*pb.AddressCount, then func()) {
 	policy, _ := qs.machine.Policy()
-	// The initial count belongs to the loop below, so that then cannot run before all queues have been considered.
+	// pending starts at 1 for the loop below, so that the callback cannot run before all queues have been considered.
 	pending := 1
 	done := func() {
 		if pending--; pending == 0 {
@@ -207,7 +209,7 @@ func (qs *queueService) ensureDeclaredQueues(q *request, reported []*pb.AddressC
 	done()
 }
 
-// checkQueue returns why the requested address is not a queue and cannot become one. s is its queue, or nil.
+// checkQueue returns an error if the requested address is not a queue and cannot become a queue. s is the existing queue, or nil.
 func (qs *queueService) checkQueue(in *pb.OpenQueueRequest, s *Subscription) *rpc.Error {
 	policy, _ := qs.machine.Policy()
 	rule := policy.For(in.Address)
@@ -218,12 +220,13 @@ func (qs *queueService) checkQueue(in *pb.OpenQueueRequest, s *Subscription) *rp
 	case !in.AutoCreate:
 		return rpc.Errorf(amqp.ErrCondPreconditionFailed, "%q is not a queue under the current policy", in.Address)
 	case policy.Brokered(in.Address) != "":
-		// The broker rule has changed the address's distribution, which the operator would not find in the policy.
+		// The broker rule has changed the address's distribution. Name the rule, because the operator would not find that
+		// distribution in the policy.
 		reason = "a broker rule passes its messages directly to a broker; use it without declaring it, " +
 			"or remove the rule, create the queue, and add a rule with the mode out or in"
 	case reason != "":
 	case s != nil:
-		// The policy no longer declares the old queue, but would let the client auto-create a new one.
+		// The policy no longer declares the old queue, but would let the client auto-create a new queue.
 		if !qs.lifecycle.isOrphan(s.ID) {
 			return nil // open waits until the old queue is removed, or is found in use and becomes an orphan
 		}
@@ -232,7 +235,7 @@ func (qs *queueService) checkQueue(in *pb.OpenQueueRequest, s *Subscription) *rp
 		// A client must not change the type of an address that other subscribers use as a topic.
 		reason = reasonHasSubscribers
 	default:
-		// The policy leaves the type open and the address has no queue, so the client may auto-create one.
+		// The policy sets no type and the address has no queue, so the client may auto-create the queue.
 		return nil
 	}
 	return errNotQueue(in.Address, reason)
@@ -261,7 +264,7 @@ func whyNoAutoCreation(rule *model.Rule, address string) string {
 	return ""
 }
 
-// isDeadLetterQueueOfUser reports whether address takes the dead letters of a user who exists.
+// isDeadLetterQueueOfUser reports whether address is the dead-letter queue of an existing user.
 func (qs *queueService) isDeadLetterQueueOfUser(policy *model.Policy, address string) bool {
 	to := policy.DeadLetterAddressOfQueue(address)
 	if to == "" {
@@ -284,7 +287,8 @@ func newQueue(policy *model.Policy, address, user string) *pb.MetaCreate {
 	if declared {
 		c.CreatedBy = "policy"
 	}
-	// The operator has asked for a queue that the policy names in full. Its size must not depend on who uses it first.
+	// A queue that the policy names in full is charged to the operator, so that the caps of the first user do not affect the
+	// queue's size.
 	named := policy.For(address).Pattern == address || policy.DeadLetterAddressOfQueue(address) == address
 	if !declared || !named {
 		c.Creator = user
@@ -294,14 +298,15 @@ func newQueue(policy *model.Policy, address, user string) *pb.MetaCreate {
 	return c
 }
 
-// requestLimits gives the new queue c the limits of the request that creates it.
+// requestLimits gives the new queue c the limits that the creating request asks for.
 func requestLimits(policy *model.Policy, c *pb.MetaCreate, in *pb.OpenQueueRequest) error {
 	requested := rpc.Limits(in.Limits)
 	switch {
 	case in.User == "":
 		c.OperatorLimits = requested.Encode()
 	case c.Creator == "":
-		// The policy names the queue in full; see newQueue. The caller sees in the response whether its limits differ.
+		// The policy names the queue in full (see newQueue), so ignore the requested limits. The response has the limits in
+		// force.
 		return nil
 	case !in.AutoCreate && requested != model.Limits{}:
 		// A queue without these limits would contradict every later declaration.
@@ -322,8 +327,9 @@ func requestLimits(policy *model.Policy, c *pb.MetaCreate, in *pb.OpenQueueReque
 	return nil
 }
 
-// withImpliedLimits completes a client's declaration. At RabbitMQ a declared length limit is the only one.
-// max-bytes still keeps its default, because a higher one could use up the user's cap on bytes.
+// withImpliedLimits completes the limits that a client has declared. In RabbitMQ, a declared length limit is the queue's only
+// limit, so if the client declares only max-bytes, max-messages is raised to the cap. An undeclared max-bytes keeps the default,
+// because a higher value could use up the user's cap on bytes.
 func withImpliedLimits(policy *model.Policy, address string, declared model.Limits) model.Limits {
 	if declared.MaxMessages == 0 && declared.MaxBytes == 0 {
 		return declared
@@ -338,8 +344,9 @@ func ResolveQueue(policy *model.Policy, address string) model.Limits {
 	return limits
 }
 
-// resolveFor returns the effective limits. It adds a default expiry for a queue that the policy declares, which its next use
-// creates again. An auto-created queue has no default expiry: its address would silently turn into a topic.
+// resolveFor returns the effective limits, and the requested limits that the policy has adjusted. A declared queue gets
+// defaultQueueExpiry, because the next use recreates the queue. An auto-created queue has no default expiry, because the address
+// would silently turn into a topic.
 func resolveFor(policy *model.Policy, address string, requested model.Limits,
 	kind limitsKind) (limits model.Limits, adjusted []model.Adjustment) {
 	if kind.queue == "" {
@@ -349,7 +356,8 @@ func resolveFor(policy *model.Policy, address string, requested model.Limits,
 		limits, adjusted = policy.ResolveBoundQueue(kind.queue, address, requested)
 	} else {
 		if kind.hasLength {
-			// As at RabbitMQ. This is not part of the client's request, so that the bindings of the queue can still choose reject.
+			// Drop the oldest messages, as RabbitMQ does. The mode is not stored in ClientLimits, so that bindings can still
+			// choose reject.
 			requested = requested.Or(model.Limits{Overflow: model.OverflowDropOldest})
 		}
 		limits, adjusted = policy.ResolveQueue(kind.queue, requested)
@@ -361,8 +369,8 @@ func resolveFor(policy *model.Policy, address string, requested model.Limits,
 	return limits, adjusted
 }
 
-// retireIdle starts to retire the queues that a shard reports as unused. Routers stop publishing to a queue before it
-// is removed, so no accepted message is removed with it.
+// retireIdle starts to retire the queues that a shard reports as unused. Routers stop publishing to a queue before the removal,
+// so no accepted message is lost.
 func (qs *queueService) retireIdle(q *request, in *pb.ReportIdleRequest) {
 	for _, id := range in.Subs {
 		if s := qs.machine.sub(id); s != nil && s.Identity.Queue && s.State == Active && !s.isRetiring() {

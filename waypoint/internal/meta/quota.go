@@ -7,16 +7,19 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// quotaLedger knows what each user holds, and derives the limits of a subscription from what its user's caps leave.
+// quotaLedger tracks what each user holds, and reduces the limits of a subscription to what the user's caps leave.
 //
-// Caps must hold under concurrent requests, so an operation reserves its cost until its outcome has been handled. While its
-// command is in flight, the state may count it as well. So the ledger never counts too little, and it is exact between
-// two commands. A request that does not fit waits for that moment before it is refused or reduced.
+// Caps must hold under concurrent requests, so an operation reserves its cost until the outcome has been handled. While the
+// command is in flight, the Machine may already count the same cost. The ledger therefore never undercounts, but is exact only
+// between two commands. A request that does not fit waits for that moment before being refused or reduced.
+//
+// For example, a user with a cap of 10 GiB holds 8 GiB, and is creating a subscription with a max-bytes of 1 GiB. The ledger may
+// briefly show 10 GiB. A second request for 1 GiB then waits until the ledger shows the exact 9 GiB, and is granted.
 type quotaLedger struct {
 	*env
 	reserved accounts
 	creating map[nameKey]*pb.MetaCreate // creations that have not been applied yet
-	views    *viewIndex                 // of all records, their pending edits, and creating
+	views    *viewIndex                 // the views of all records, pending edits and pending creations
 }
 
 func newQuotaLedger(e *env) *quotaLedger {
@@ -71,8 +74,8 @@ func (ql *quotaLedger) pendingAddresses() (list []string) {
 	return list
 }
 
-// admitLimits returns the wanted limits, reduced to the user's quota. If that cannot be decided yet, it returns false
-// and calls retry later.
+// admitLimits returns the wanted limits, reduced to the user's quota. If the result cannot be decided yet, admitLimits returns
+// false and calls retry later.
 func (ql *quotaLedger) admitLimits(q *request, s *Subscription, wanted model.Limits, retry func()) (model.Limits, bool) {
 	limits := ql.capLimits(s, wanted)
 	if limits.MaxBytes < wanted.MaxBytes && !ql.isExact() {
@@ -87,8 +90,9 @@ func (ql *quotaLedger) admitLimits(q *request, s *Subscription, wanted model.Lim
 // large message, so the subscriber would lose messages instead of being refused.
 const minGrantBytes = 1 << 20
 
-// readerBytes returns the default max-bytes of a non-durable reader: the largest history that it can have, plus an
-// ordinary backlog. It leaves the owner half of the free quota, so that reading does not keep the owner from subscribing.
+// readerBytes returns the default max-bytes of a non-durable reader: the largest history of the address, plus an ordinary
+// backlog. The result is at most half of the owner's free quota (or minGrantBytes), so that the owner can still subscribe while
+// reading.
 func (ql *quotaLedger) readerBytes(owner, address string) uint64 {
 	policy, _ := ql.machine.Policy()
 	var history uint64
@@ -112,7 +116,7 @@ func errUserBytes(owner string, caps model.UserCaps, left uint64) *rpc.Error {
 		owner, caps.MaxBytes, left)
 }
 
-// capLimits reduces new limits for a subscription to what its owner's caps leave.
+// capLimits reduces new limits for s to what the caps of the paying user leave.
 func (ql *quotaLedger) capLimits(s *Subscription, limits model.Limits) model.Limits {
 	policy, _ := ql.machine.Policy()
 	used := ql.held(s.payer())
@@ -120,11 +124,11 @@ func (ql *quotaLedger) capLimits(s *Subscription, limits model.Limits) model.Lim
 	return restrictVolatile(s.Identity.Volatile, limits)
 }
 
-// overQuota returns the deleted subscriptions that must be purged, in the order given, for the rest to fit into their
-// owners' caps. Live subscriptions take precedence.
+// overQuota returns the deleted subscriptions that must be evicted so that every user is within the caps. Subscriptions are
+// chosen in the order given. Live subscriptions take precedence, and are never evicted.
 func (ql *quotaLedger) overQuota(deleted []*Subscription) map[uint64]bool {
 	policy, _ := ql.machine.Policy()
-	// First add up what each user would hold if all of its deleted subscriptions were live.
+	// First add up what each user would hold if all deleted subscriptions were restored.
 	total := map[string]usage{}
 	for _, s := range deleted {
 		u, found := total[s.payer()]
@@ -134,7 +138,7 @@ func (ql *quotaLedger) overQuota(deleted []*Subscription) map[uint64]bool {
 		u = u.plus(liveUsage(false, s.Limits.MaxBytes))
 		total[s.payer()] = u
 	}
-	// Then take them out again, in order, until the user is within its caps.
+	// Then subtract deleted subscriptions, in order, until the user is within the caps.
 	excess := map[uint64]bool{}
 	for _, s := range deleted {
 		if u := total[s.payer()]; u.exceeds(policy.CapsFor(s.payer())) {
@@ -146,7 +150,7 @@ func (ql *quotaLedger) overQuota(deleted []*Subscription) map[uint64]bool {
 	return excess
 }
 
-// allowedLimits returns the limits that a subscription should have under the current policy and its owner's caps.
+// allowedLimits returns the limits that a subscription should have under the current policy and the caps of the paying user.
 func (ql *quotaLedger) allowedLimits(s *Subscription) model.Limits {
 	policy, _ := ql.machine.Policy()
 	if s.isHistory() {
@@ -156,7 +160,7 @@ func (ql *quotaLedger) allowedLimits(s *Subscription) model.Limits {
 	return ql.capLimits(s, limits)
 }
 
-// LoweredRequests returns the requested limits of a subscription that a cap, of its address or of its user, has lowered.
+// LoweredRequests returns the requested limits of s that a cap on the address or on the user has lowered.
 func LoweredRequests(s *pb.SubscriptionInfo) []model.LoweredRequest {
 	return loweredRequests(&pb.Identity{Volatile: s.Volatile, Shared: s.Shared}, rpc.Limits(s.RequestedLimits), rpc.Limits(s.Limits))
 }

@@ -15,16 +15,15 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// sub returns the subscription with the given ID, or nil. The result is immutable: Apply replaces it instead of
-// changing it.
+// sub returns the subscription with the given ID, or nil. The result is immutable, because Apply modifies only copies.
 func (m *Machine) sub(id uint64) *Subscription {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	return m.subs[id]
 }
 
-// find returns the subscription that has an identity's name, and the one that is being created to replace it.
-// Either may be nil.
+// find returns the subscription that has an identity's name, and the subscription that is being created as a replacement. Either
+// may be nil.
 func (m *Machine) find(i *pb.Identity) (current, replacement *Subscription) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -43,11 +42,11 @@ func (m *Machine) listSubscriptions(after uint64, limit int) []*Subscription {
 	return m.pageWhere(after, limit, func(*Subscription) bool { return true })
 }
 
-// pageWhere is listSubscriptions for those that match. It calls match with the lock held.
+// pageWhere is like listSubscriptions, but returns only matching subscriptions. match is called with m.mu held.
 func (m *Machine) pageWhere(after uint64, limit int, match func(*Subscription) bool) []*Subscription {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	// A full listing calls this once per page, so it sorts only the IDs that may still belong to the page.
+	// A full listing calls pageWhere once per page, so sort only the IDs that may still belong to this page.
 	var ids []uint64
 	bound := uint64(math.MaxUint64)
 	for id, s := range m.subs {
@@ -55,7 +54,7 @@ func (m *Machine) pageWhere(after uint64, limit int, match func(*Subscription) b
 			continue
 		}
 		if ids = append(ids, id); len(ids)/2 > limit {
-			// Keep the lowest limit IDs. No ID above the first one that is dropped can belong to the page.
+			// Keep the lowest limit IDs. An ID above the lowest discarded ID cannot belong to the page.
 			slices.Sort(ids)
 			ids, bound = ids[:limit], ids[limit]
 		}
@@ -68,8 +67,7 @@ func (m *Machine) pageWhere(after uint64, limit int, match func(*Subscription) b
 	return list
 }
 
-// subsWhere returns the matching subscriptions, in no particular order. It scans all of them, and calls match with the lock
-// held.
+// subsWhere scans all subscriptions and returns the matches, in no particular order. match is called with m.mu held.
 func (m *Machine) subsWhere(match func(*Subscription) bool) (list []*Subscription) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -132,14 +130,14 @@ func (m *Machine) Policy() (*model.Policy, []byte) {
 	return m.policy, m.encodedPolicy
 }
 
-// Slots returns the shard of each slot. All are 0 until the cluster is seeded.
+// Slots returns the shard of each slot. All shards are 0 until the cluster is seeded.
 func (m *Machine) Slots() Slots {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	return m.slots
 }
 
-// Shard returns the shard that stores an address. It does not change while the address has a subscription.
+// Shard returns the shard that stores an address. The shard does not change while the address has a subscription.
 func (m *Machine) Shard(address string) uint32 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -173,7 +171,7 @@ func (m *Machine) supersededLocked(h routerID) bool {
 	return false
 }
 
-// deadRouters returns those of the incarnations that hold no lease and cannot get one without registering again.
+// deadRouters returns the incarnations in list that hold no lease and must register again to get a lease.
 func (m *Machine) deadRouters(list []*pb.RouterIncarnation) (dead []*pb.RouterIncarnation) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -193,14 +191,14 @@ func (m *Machine) lossTotals() (messages, reports uint64) {
 	return m.header.LossMessages, m.header.LossReports
 }
 
-// interestDelta holds the changes that bring a router to epoch. If full is set, they replace the router's state.
+// interestDelta holds the changes that bring a router to epoch. If full is set, the delta replaces the router's state.
 type interestDelta struct {
 	epoch       uint64
 	full        bool
 	add, remove []string
 	subscribers []uint32    // the rpc.Subscribers of each address in add
 	queues      []string    // like add, for addresses that are queues
-	bound       set[string] // those of queues that are bound to exchanges
+	bound       set[string] // the addresses in queues that are bound to exchanges
 	tombstones  []string    // like add, for addresses whose queue was removed
 	policy      []byte      // nil if unchanged
 }
@@ -248,7 +246,7 @@ func (m *Machine) deltaSince(epoch uint64) interestDelta {
 		d.policy = m.encodedPolicy
 	}
 	first, _ := slices.BinarySearchFunc(m.interestLog, epoch+1, func(c interestChange, e uint64) int { return cmp.Compare(c.epoch, e) })
-	// The delta carries each address's current state, so one entry covers all of its changes.
+	// The delta carries the current state of each address, so an address that changed several times is included only once.
 	seen := map[string]bool{}
 	for _, c := range m.interestLog[first:] {
 		if !seen[c.address] {
@@ -269,7 +267,7 @@ func (m *Machine) listUnfinished() []uint64 {
 func (m *Machine) expired(now int64, timeline *clustertime.Timeline) []uint64 {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	// The cached bound saves the scan, but only on the timeline that it was computed on.
+	// m.nextExpiry avoids the scan, but is valid only for the timeline on which it was computed.
 	if now < m.nextExpiry && timeline == m.nextExpiryTimeline {
 		return nil
 	}
@@ -287,8 +285,8 @@ func (m *Machine) expired(now int64, timeline *clustertime.Timeline) []uint64 {
 	return list
 }
 
-// Named returns the subscription that an operator's reference selects, or the first if it selects several, or nil. The
-// caller must not modify it.
+// Named returns the subscription that an operator's reference selects, or nil. If several match, the result has the lowest ID.
+// The caller must not modify the result.
 func (m *Machine) Named(ref *pb.SubscriptionRef) *Subscription {
 	if ref.Id != 0 {
 		return m.sub(ref.Id)
@@ -299,14 +297,14 @@ func (m *Machine) Named(ref *pb.SubscriptionRef) *Subscription {
 	return nil
 }
 
-// findByName returns the subscriptions that are displayed with the reference's name and have its owner, in order. It
-// omits Deleted and Removing subscriptions, pending replacements and histories. It scans all names.
+// findByName returns the subscriptions with the display name and owner in ref, ordered by ID. Deleted and Removing subscriptions,
+// pending replacements and histories are omitted. findByName may scan all names.
 func (m *Machine) findByName(ref *pb.SubscriptionRef) (list []*Subscription) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	names := m.names
 	if !ref.AnyOwner && ref.Owner == Operator {
-		// Any client can look up a queue, so that must not scan all names.
+		// Any client can look up a queue, so this case must not scan all names.
 		if id, found := m.names[nameKeyOf(queueIdentity(ref.Name))]; found {
 			return []*Subscription{m.subs[id]}
 		}
@@ -324,7 +322,7 @@ func (m *Machine) findByName(ref *pb.SubscriptionRef) (list []*Subscription) {
 			list = append(list, s)
 		}
 	}
-	// A queue is named by its address, so it also matches with a leading slash, unless another queue has that exact name.
+	// A queue's name is its address, so the name also matches with a leading slash, unless another queue has exactly that name.
 	id, hasQueue := m.names[nameKeyOf(queueIdentity(amqp.CanonicalAddress(ref.Name)))]
 	selectsQueues := ref.AnyOwner || ref.Owner == Operator
 	foundQueue := slices.ContainsFunc(list, func(s *Subscription) bool { return hasQueueName(s.Identity) })
@@ -386,8 +384,8 @@ func (m *Machine) withLossFrom(router string) (list []*Subscription) {
 	return list
 }
 
-// withLossFor returns the subscriptions with a partition loss that a router must know of: those that it has or had a
-// link to, and all shared ones.
+// withLossFor returns the subscriptions whose partition loss a router must know: all shared subscriptions with a loss, and any
+// other whose latest link is or was on that router.
 func (m *Machine) withLossFor(h routerID) (list []*Subscription) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -457,8 +455,9 @@ func (m *Machine) usageOf(owner string) usage {
 	return m.accounts.byUser[owner]
 }
 
-// DropQuota returns the bytes of dropped messages that each subscription of a user may keep: an equal part of what their
-// max-bytes leave of the user's cap. It is model.Unlimited for a user without a cap.
+// DropQuota returns the bytes of dropped messages that each subscription of a user may keep: an equal share of the part of the
+// user's cap that max-bytes does not reserve. With a cap of 10 GiB and four subscriptions of 2 GiB, each may keep 512 MiB. The
+// result is model.Unlimited for a user without a cap.
 func (m *Machine) DropQuota(user string) uint64 {
 	policy, _ := m.Policy()
 	if policy == nil || policy.CapsFor(user).MaxBytes == model.Unlimited {

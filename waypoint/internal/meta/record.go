@@ -28,8 +28,8 @@ import (
 //	X name                pb.MetaExchangeRecord
 //	R incarnation name    pb.MetaRouterRecord
 //
-// Numbers are big-endian uint64. The prefixes are part of the format and must never be reused. They are capitals, unlike
-// a shard's, so that a dump of the wrong group is obvious. Keys that start with a zero byte belong to package storage.
+// Numbers are big-endian uint64. The prefixes are part of the format and must never be reused. Unlike a shard's prefixes, meta's
+// are capitals, so that a dump of the wrong group is obvious. Keys that start with a zero byte belong to package storage.
 const (
 	prefixHeader       = 'H'
 	prefixPolicy       = 'P'
@@ -69,7 +69,7 @@ func encodeRecord(record pb.Versioned) []byte {
 
 // loadRecord validates a stored record and adds it to the state, but not to the indexes.
 func (m *Machine) loadRecord(key, value []byte) error {
-	// wantKey is the key that the record must be stored under. For a kind with only one record, it is the prefix alone.
+	// wantKey is the key that the record must be stored under. For a singleton record, the key is the prefix alone.
 	wantKey := key[:1]
 	var err error
 	switch key[0] {
@@ -145,8 +145,8 @@ func validateInterest(r *pb.MetaInterestRecord) error {
 	return nil
 }
 
-// record converts s to its stored form. Subscriptions are not held in that form, because the controller compares their
-// limits, uses their routers as map keys and copies them on every change.
+// record converts s to the stored form. Subscriptions are not held in that form in memory, because the controller compares
+// limits, uses routers as map keys, and copies a subscription on every change.
 func (s *Subscription) record() *pb.MetaSubscriptionRecord {
 	r := &pb.MetaSubscriptionRecord{
 		MinVersion: pb.BaseVersion,

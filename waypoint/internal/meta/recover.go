@@ -14,12 +14,14 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// After a recovery, meta and each shard are at unrelated points of their histories. Neither can tell which of them is
-// ahead, so every disagreement is resolved in favor of stored messages:
+// After a recovery, meta and each shard may be at unrelated points in time. For example, a shard may have a cursor and backlog
+// for a subscription that meta's surviving replica never saw. There is no way to tell which side is ahead, so every disagreement
+// is resolved in favor of stored messages:
 //
-//   - A cursor without a record gets one, unless meta's policy or a newer subscription leaves no place for it.
-//   - A record without a cursor gets an empty one.
-//   - A cursor takes its settings from its record, whose limits are first raised if they would drop part of the backlog.
+//   - A cursor without a record gets a record, unless meta's policy or a newer subscription rules that out.
+//   - A record without a cursor gets an empty cursor.
+//   - A cursor takes its settings from the record. If the record's limits would drop part of the backlog, the limits are raised
+//     first.
 //   - Edits have versions, so the later address and selector win. A subscription is shared if either side says so.
 
 // Recovery describes a recovery or restore to Machine.Recover.
@@ -27,7 +29,7 @@ type Recovery struct {
 	ID      uint64              // see pb.ShardRecover
 	Seed    Seed                // applies if meta is empty
 	Cursors map[uint32][]Cursor // by shard
-	// Consistent means that all groups are at one instant, as in a backup. Meta's limits are then the newest.
+	// Consistent means that all groups were captured at the same instant, as in a backup. Meta's limits are then the newest.
 	Consistent bool
 	// Apply applies a command to the Machine, and returns the result of Machine.Apply.
 	Apply func(command []byte) (any, error)
@@ -38,14 +40,14 @@ type Cursor struct {
 	Sub               uint64
 	Owner, Name       string
 	Address, Selector string
-	Definition        string // as meta has sent it to the shard
+	Definition        string // from Subscription.definition
 	Limits            model.Limits
-	Messages, Bytes   uint64 // the backlog
+	Messages, Bytes   uint64 // the size of the backlog
 	Seeks             uint64
 	BindingVersion    uint64
 	Shared            bool
-	History           bool // it retains messages for replay
-	Removed           bool // it is deleted, but can still be undeleted
+	History           bool // the subscription retains messages for replay
+	Removed           bool // the subscription is deleted, but can still be restored
 }
 
 // RepairKind says how Machine.Recover has resolved a disagreement between meta and a shard.
@@ -58,7 +60,7 @@ const (
 	CursorRemoved   RepairKind = "removed"       // a cursor without a record was removed with its backlog
 	NameLost        RepairKind = "replaced"      // a rebuilt subscription has taken the name
 	LimitsRaised    RepairKind = "limits-raised" // meta's limits would have dropped messages
-	LimitsCapped    RepairKind = "limits-capped" // they will, because the policy allows no higher ones
+	LimitsCapped    RepairKind = "limits-capped" // messages may be dropped, because the policy caps the limits
 )
 
 // Repair is a change that Machine.Recover has made to one subscription.
@@ -66,7 +68,7 @@ type Repair struct {
 	Kind          RepairKind
 	Sub           uint64
 	Name, Address string
-	Messages      uint64 // in its backlog
+	Messages      uint64 // the number of messages in the backlog
 	Detail        string // for the operator
 }
 
@@ -77,13 +79,13 @@ const recoveryUndeleteWindow = 24 * time.Hour
 type recoverer struct {
 	Recovery
 	machine *Machine
-	cursors map[uint64]*Cursor // those that have a record
+	cursors map[uint64]*Cursor // the cursors that have a record, by subscription ID
 	updates map[uint32]*pb.UpdateCursorsRequest
 	repairs []Repair
 }
 
-// Recover makes meta agree with the shards, and separates it from its lost history. No leader may be running. The caller
-// must apply the returned updates to the shards: first End, then Start, then Limits.
+// Recover makes meta agree with the shards, and discards the state that refers to the lost part of meta's log. No leader may be
+// running. The caller must apply the returned updates to the shards: first End, then Start, then Limits.
 func (m *Machine) Recover(recovery Recovery) (updates map[uint32]*pb.UpdateCursorsRequest, repairs []Repair, err error) {
 	r := &recoverer{
 		Recovery: recovery, machine: m, cursors: map[uint64]*Cursor{}, updates: map[uint32]*pb.UpdateCursorsRequest{},
@@ -104,7 +106,7 @@ func (m *Machine) Recover(recovery Recovery) (updates map[uint32]*pb.UpdateCurso
 	return r.updates, r.repairs, nil
 }
 
-// apply applies operations in as many commands as they need, and returns their outcomes.
+// apply applies operations in as many commands as necessary, and returns the outcomes.
 func (r *recoverer) apply(ops ...op) (outcomes []outcome, err error) {
 	for chunk := range slices.Chunk(ops, maxOpsPerCall) {
 		command, err := encodeCommand(pb.BaseVersion, chunk...)
@@ -157,7 +159,7 @@ func (r *recoverer) remove(c placedCursor, reason string) {
 	r.report(CursorRemoved, c.Cursor, "removed with its backlog: %s", reason)
 }
 
-// adoptCursors gives a record to each cursor that has none, or else schedules its removal.
+// adoptCursors creates a record for each cursor that has none. If that is impossible, the cursor is scheduled for removal.
 func (r *recoverer) adoptCursors() error {
 	var all []placedCursor
 	for id, cursors := range r.Cursors {
@@ -165,7 +167,7 @@ func (r *recoverer) adoptCursors() error {
 			all = append(all, placedCursor{&cursors[i], id})
 		}
 	}
-	// IDs grow with the log, so older cursors are adopted first, and the newest of a name ends up with it.
+	// IDs grow with the log, so older cursors are adopted first. If several cursors have the same name, the newest gets the name.
 	slices.SortFunc(all, func(a, b placedCursor) int { return cmp.Or(cmp.Compare(a.Sub, b.Sub), cmp.Compare(a.shard, b.shard)) })
 
 	var ops []op
@@ -173,7 +175,8 @@ func (r *recoverer) adoptCursors() error {
 	window := recoveryUndeleteWindow.Milliseconds()
 	for _, c := range all {
 		if s := r.machine.sub(c.Sub); s != nil {
-			// The end of a recovered log may never have been committed, and another leader may have used its IDs.
+			// The end of a recovered log may never have been committed, so another leader may have assigned the same IDs
+			// differently.
 			if r.machine.Shard(s.Address) != c.shard || !c.belongsTo(s) {
 				r.remove(c, "meta has another subscription with its ID")
 			} else {
@@ -189,7 +192,7 @@ func (r *recoverer) adoptCursors() error {
 		adopted[len(ops)] = c
 		ops = append(ops, &pb.MetaAdopt{Id: c.Sub, Create: create, UndeleteMs: window})
 		if c.Removed {
-			// Adoption makes it active. Deleting it again keeps its backlog restorable for a new window.
+			// Adoption makes the subscription active. Deleting it again keeps the backlog restorable for a new undelete window.
 			ops = append(ops, &pb.MetaRemove{Id: c.Sub, Reason: "deleted before a recovery", UndeleteMs: window})
 		}
 	}
@@ -212,7 +215,7 @@ func (r *recoverer) adoptCursors() error {
 	return err
 }
 
-// definition returns what a subscription's cursor must store for rebuild, beyond its own fields.
+// definition returns the settings of s that the shard stores with the cursor, so that recoverer.rebuild can recreate the record.
 func (s *Subscription) definition() []byte {
 	// Only invalid UTF-8 fails, and every string has come from a decoded command or record.
 	b, _ := proto.MarshalOptions{Deterministic: true}.Marshal(&pb.MetaCreate{
@@ -222,7 +225,7 @@ func (s *Subscription) definition() []byte {
 	return b
 }
 
-// rebuild returns the subscription of a cursor, or the reason why it cannot exist.
+// rebuild returns the operation that recreates a cursor's subscription, or the reason why the subscription cannot exist.
 func (r *recoverer) rebuild(c placedCursor) (*pb.MetaCreate, error) {
 	create := new(pb.MetaCreate)
 	if err := proto.Unmarshal([]byte(c.Definition), create); err != nil || validateOp(create) != nil {
@@ -241,11 +244,11 @@ func (r *recoverer) rebuild(c placedCursor) (*pb.MetaCreate, error) {
 	case create.Identity.Bound && r.hasQueueWithBacklog(c.Name):
 		return nil, errors.New("it is the first binding of a queue that has messages, and would have been refused")
 	}
-	if displayName(create.Identity) != c.Name { // it was undeleted under another name
+	if displayName(create.Identity) != c.Name { // the subscription was undeleted under another name
 		create.Identity = &pb.Identity{Owner: c.Owner, Name: c.Name, Shared: create.Identity.Shared}
 	}
 	if create.Identity.Queue && !rule.IsQueue() {
-		create.CreatedBy = createdByLink // the policy that declared it is lost
+		create.CreatedBy = createdByLink // the policy that declared the queue is lost
 	}
 	create.Address = c.Address
 	create.Selector = c.Selector
@@ -253,7 +256,8 @@ func (r *recoverer) rebuild(c placedCursor) (*pb.MetaCreate, error) {
 	return create, nil
 }
 
-// hasQueueWithBacklog reports whether any shard has messages in the queue with a name. A bound queue has another owner.
+// hasQueueWithBacklog reports whether any shard has messages in the named queue. Bound queues do not count, because Operator does
+// not own them.
 func (r *recoverer) hasQueueWithBacklog(name string) bool {
 	for _, cursors := range r.Cursors {
 		for i := range cursors {
@@ -273,20 +277,19 @@ func unbounded(l model.Limits) model.Limits {
 	return l
 }
 
-// preserveBacklogs returns the operations that keep meta's older view of a subscription from dropping its messages.
+// preserveBacklogs returns the operations that prevent outdated records in meta from causing messages to be dropped.
 func (r *recoverer) preserveBacklogs() (ops []op) {
 	for _, id := range r.machine.ids() {
 		s := r.machine.sub(id)
 		c := r.cursors[id]
 		if r.Consistent || c == nil || s.State == Removing || s.isHistory() {
-			// Meta's view is not older, or there is no backlog to keep, or the policy alone sets the limits of a
-			// history.
+			// The record is not outdated, or there is no backlog to keep, or s is a history, whose limits only the policy sets.
 			continue
 		}
-		wasEdited := c.BindingVersion > 0 || c.Shared != s.isShared() // only an active subscription can be
+		wasEdited := c.BindingVersion > 0 || c.Shared != s.isShared() // only an active subscription can be edited
 		if s.State == Creating && (c.Seeks > 0 || wasEdited) {
-			// The cursor has already moved to its start. If it has moved again since, the shard would refuse the
-			// repeated seek, and that would undo the creation.
+			// The cursor has already moved to the start position, so activate s directly. If the cursor has moved again since,
+			// the shard would refuse a repeated seek, and the refusal would undo the creation.
 			ops = append(ops, &pb.MetaAddInterest{Id: id, ShardLimitsVersion: s.LimitsVersion},
 				&pb.MetaActivate{Id: id, UndeleteMs: recoveryUndeleteWindow.Milliseconds()})
 		}
@@ -297,8 +300,8 @@ func (r *recoverer) preserveBacklogs() (ops []op) {
 	return ops
 }
 
-// raiseLimits returns the operation that makes the cursor's limits the operator's, for those limits that would otherwise
-// drop messages. It returns nil if there are none.
+// raiseLimits finds the limits of s that would drop messages of c, and returns an operation that sets the cursor's values as the
+// operator's limits. The result is nil if no limit needs raising.
 func (r *recoverer) raiseLimits(s *Subscription, c *Cursor) op {
 	if c.Messages == 0 {
 		return nil
@@ -312,7 +315,8 @@ func (r *recoverer) raiseLimits(s *Subscription, c *Cursor) op {
 		limits, _ := resolveFor(policy, address, operator.Or(s.ClientLimits), s.limitsKind())
 		return limits
 	}
-	// needed returns the cursor's limits that are higher than l, if l may drop messages because of them.
+	// needed finds the limits in l that are lower than the cursor's and may drop messages, and returns the cursor's values for
+	// these limits.
 	needed := func(l model.Limits) (higher model.Limits) {
 		own := unbounded(c.Limits)
 		if l.MaxMessages < min(own.MaxMessages, c.Messages) {
@@ -330,7 +334,7 @@ func (r *recoverer) raiseLimits(s *Subscription, c *Cursor) op {
 		}
 		return higher
 	}
-	// Both can drop messages: the limits in force, and those that the next leader will derive from the policy.
+	// Two sets of limits can drop messages: the limits in force, and the limits that the next leader will derive from the policy.
 	higher := needed(resolve(s.OperatorLimits)).Or(needed(s.Limits))
 	if higher == (model.Limits{}) {
 		return nil
@@ -349,8 +353,9 @@ func (r *recoverer) raiseLimits(s *Subscription, c *Cursor) op {
 	}
 }
 
-// disableBrokerRules returns the operation that disables all broker rules, if there are any. The original cluster may still be
-// in use. A copy of it would take that cluster's messages from the brokers, and send its own backlogs to them again.
+// disableBrokerRules returns the operation that disables all broker rules, if there are any. The original cluster may still be in
+// use. A restored copy would consume the original's messages from the brokers, and would send the restored backlogs to the
+// brokers again.
 func (r *recoverer) disableBrokerRules() []op {
 	current, _ := r.machine.Policy()
 	if len(current.BrokerRules) == 0 {
@@ -364,8 +369,9 @@ func (r *recoverer) disableBrokerRules() []op {
 	return []op{&pb.MetaSetPolicy{Policy: next.Encode()}}
 }
 
-// replaceAuthKey returns the operation that gives the users a new auth.State.Key, if there are any. Routers then accept
-// them in place of any version of the lost history, and a restored copy shares no secret with its original.
+// replaceAuthKey returns the operation that sets a new auth.State.Key, if meta has stored any users. With a new key, routers
+// accept the recovered users in place of any version from the lost log, and a restored copy shares no secret with the original
+// cluster.
 func (r *recoverer) replaceAuthKey() []op {
 	current, encoded := r.machine.authState()
 	if len(encoded) == 0 {
@@ -377,7 +383,7 @@ func (r *recoverer) replaceAuthKey() []op {
 	return []op{&pb.MetaSetAuth{State: next.Encode()}}
 }
 
-// updateCursors schedules the changes that give every record the cursor that it expects.
+// updateCursors schedules the shard updates that give every record a matching cursor.
 func (r *recoverer) updateCursors() {
 	for _, id := range r.machine.ids() {
 		s := r.machine.sub(id)

@@ -4,17 +4,18 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// belongsTo reports whether c is the cursor of s, which has its ID. Either may have an edit that the other lacks.
+// belongsTo reports whether c really is the cursor of s, given that both have the same ID. Either may have an edit that the other
+// lacks.
 func (c *Cursor) belongsTo(s *Subscription) bool {
-	// A cursor that was shared keeps its name, but one that was undeleted may not.
+	// Sharing a subscription keeps the name, but an undelete may change the name.
 	sameKind := c.Shared == s.isShared() || c.Name == s.Name() || s.Revision.GetWasExclusive()
 	wasRebound := c.BindingVersion > 0 || s.Revision.GetVersion() > 0
 	sameView := s.view() == view{c.Address, c.Selector}
 	return c.Owner == s.Identity.Owner && sameKind && (sameView || wasRebound)
 }
 
-// reconcileEdits returns the operations that make the records agree with the edits of their cursors. A cursor that only
-// meta has shared needs none, because it follows with its limits.
+// reconcileEdits returns the operations that make the records and cursors agree about edits. If only meta has shared a
+// subscription, no operation is needed, because the shard learns of the sharing with the limits.
 func (r *recoverer) reconcileEdits() (ops []op) {
 	for _, id := range r.machine.ids() {
 		s := r.machine.sub(id)
@@ -44,7 +45,7 @@ func (r *recoverer) reconcileBinding(s *Subscription, c *Cursor) (ops []op) {
 			&pb.MetaBeginRebind{Id: s.ID, Address: c.Address, Selector: c.Selector, Version: c.BindingVersion},
 			&pb.MetaFinishRebind{Id: s.ID, Version: c.BindingVersion})
 	case s.view() != view{c.Address, c.Selector}:
-		// The next leader gives the cursor the address and selector of its record.
+		// The next leader gives the cursor the address and selector of the record.
 		version := max(c.BindingVersion, s.Revision.GetVersion()) + 1
 		return append(ops, &pb.MetaBeginRebind{Id: s.ID, Address: s.Address, Selector: s.Selector, Version: version})
 	}

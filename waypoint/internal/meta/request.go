@@ -11,20 +11,20 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// request is an RPC call to the meta leader. It gets exactly one response; a caller whose request times out retries.
+// request is an RPC call to the meta leader, and gets exactly one response. A caller whose request times out retries.
 type request struct {
 	table    *requestTable
 	msg      proto.Message
-	user     string // whose turns it takes; see requestUser
+	user     string // the key in the fairQueue; see requestUser
 	reply    func(proto.Message, error)
 	deadline time.Time
 	answered bool
 }
 
-// respond completes the request with a response, which may be nil. It does nothing if the request is already complete.
+// respond completes the request with a response, which may be nil, unless the request is already complete.
 func (q *request) respond(response proto.Message) { q.finish(response, nil) }
 
-// fail completes the request with an error. It does nothing if the request is already complete.
+// fail completes the request with an error, unless the request is already complete.
 func (q *request) fail(err error) { q.finish(nil, err) }
 
 func (q *request) finish(response proto.Message, err error) {
@@ -37,11 +37,11 @@ func (q *request) finish(response proto.Message, err error) {
 	q.reply(response, err)
 }
 
-// requestTable tracks the requests in progress, to bound their number and their duration.
+// requestTable tracks the requests in progress, and bounds their number and duration.
 type requestTable struct {
 	*env
 	open     map[*request]struct{}
-	admitted atomic.Int64 // open requests, and those posted to the loop
+	admitted atomic.Int64 // counts the requests that are open or posted to the loop
 }
 
 // maxOpenRequests bounds the requests in progress.
@@ -90,7 +90,7 @@ func (c *controller) handle(_ string, req proto.Message, reply func(proto.Messag
 	c.requests.admit(q, func() { c.leadership.whenVerified(enqueue) })
 }
 
-// requestUser returns the user that a request is made for. Reports of routers and changes by operators have none.
+// requestUser returns the user that a request is made for, or "" for routers' reports and operators' changes.
 func requestUser(req proto.Message) string {
 	switch in := req.(type) {
 	case interface{ GetIdentity() *pb.Identity }:

@@ -14,30 +14,31 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// historyReconciler keeps one hidden subscription for each rule of the policy that retains messages. Those subscriptions have
-// the ordinary lifecycle, so a history has the same guarantees as a backlog. What retainer does follows from the state,
-// so a new leader continues where the last one stopped.
+// historyReconciler maintains a hidden subscription, called a history, for each rule of the policy that retains messages. A
+// history has the ordinary lifecycle, and so the same guarantees as a backlog. reconcile derives all work from the state, so a
+// new leader continues where the previous leader stopped.
 //
-// A new history starts at the earliest message of those with a wider or narrower pattern. They are removed only after that,
-// so a change of a rule's pattern keeps the messages that the new pattern covers.
+// A new history inherits: it starts at the earliest message of the histories with a wider or narrower pattern, which are removed
+// only afterwards. So when a rule changes from "orders/#" to "orders/eu/#", the retained messages that match "orders/eu/#" are
+// kept.
 type historyReconciler struct {
 	*env
 	lifecycle *lifecycle
 
-	settled *model.Policy       // every history of this policy exists, and no other
+	settled *model.Policy       // the policy that the histories match exactly, or nil
 	pending map[string]struct{} // patterns whose creation or removal is being committed
-	waiting []parked            // until nothing is pending
+	waiting []parked            // requests that wait until pending is empty
 }
 
 func (s *Subscription) isHistory() bool { return s.Identity.Owner == model.RetentionOwner }
 
-// isRunning reports whether the subscription stores new messages within its limits. A history does while it inherits, which
-// can take long.
+// isRunning reports whether the subscription stores new messages within its limits. That includes a history that is still
+// inheriting, which can take a long time.
 func (s *Subscription) isRunning() bool {
 	return s.State == Active || (s.State == Creating && s.HasInterest && s.isHistory())
 }
 
-// reconcile proposes the creations and removals that the policy requires, and returns the subscriptions that exist.
+// reconcile proposes the creations and removals that the policy requires, and returns the existing histories.
 func (r *historyReconciler) reconcile() []*Subscription {
 	policy, _ := r.machine.Policy()
 	wanted := policy.Retentions()
@@ -58,8 +59,8 @@ func (r *historyReconciler) reconcile() []*Subscription {
 			continue
 		}
 		if anyNested(maps.Keys(inheriting), s.Address) {
-			// A new history may still inherit from this one.
-			isSettled = false // a later tick removes it
+			// A new history may still inherit from s.
+			isSettled = false // a later tick removes s
 		} else if r.begin(s.Address) {
 			r.proposer.add(&pb.MetaRemove{Id: s.ID, Reason: "the policy no longer retains these messages"}, func(outcome) {
 				r.lifecycle.advance(s.ID)
@@ -93,7 +94,7 @@ func anyNested(patterns iter.Seq[string], pattern string) bool {
 	return false
 }
 
-// begin marks a pattern as pending. It returns false if it already was.
+// begin marks a pattern as pending, and returns false if the pattern was already pending.
 func (r *historyReconciler) begin(pattern string) bool {
 	_, busy := r.pending[pattern]
 	r.pending[pattern] = struct{}{}
@@ -135,7 +136,7 @@ func (r *historyReconciler) whenInForce(q *request, except map[uint64]bool, done
 			continue
 		}
 		if s.State == Deleted {
-			// A recovery has found a newer history of the same pattern. This one takes no step until it is purged.
+			// A recovery has found a newer history of the same pattern. s takes no step until the purge, so do not wait for s.
 			continue
 		}
 		// Wait for a history that is still starting or being removed, or whose shard lacks the policy's limits.
@@ -147,7 +148,7 @@ func (r *historyReconciler) whenInForce(q *request, except map[uint64]bool, done
 	done()
 }
 
-// retentionLimits returns the limits that the policy gives a history. They stay the same if it is about to be removed.
+// retentionLimits returns the limits that the policy gives the history s. A history that is about to be removed keeps s.Limits.
 func retentionLimits(policy *model.Policy, s *Subscription) model.Limits {
 	if rule := policy.For(s.Address); rule.Pattern == s.Address {
 		if limits, ok := rule.Retention(); ok {
@@ -157,7 +158,7 @@ func retentionLimits(policy *model.Policy, s *Subscription) model.Limits {
 	return s.Limits
 }
 
-// retentions returns the subscriptions that hold histories, in any state. It scans all subscriptions.
+// retentions scans all subscriptions and returns the histories, in any state.
 func (m *Machine) retentions() []*Subscription { return m.subsWhere((*Subscription).isHistory) }
 
 // checkStart validates the start position of a new subscription, and returns its canonical form, which is empty for
@@ -173,16 +174,15 @@ func checkStart(text string) (string, error) {
 	return start.String(), nil
 }
 
-// The pauses before a failed seek is repeated. No client waits for that of a history, which can fail for as long as a
-// subscriber leaves a message unsettled.
+// The delays before a failed seek is retried. A history's delay is longer, because no client waits for that seek, and the seek
+// can keep failing for as long as a subscriber leaves a message unsettled.
 const (
 	seekRetryDelay        = 100 * time.Millisecond
 	historySeekRetryDelay = time.Second
 )
 
-// seekToStart moves the cursor of a new subscription to its start position, and then calls done. If the shard refuses,
-// it removes the subscription, unless that is a history. The request applies only to a cursor that has had no
-// seek, so a late copy of it has no effect.
+// seekToStart moves the cursor of a new subscription to s.Start, and then calls done. If the shard refuses, the subscription is
+// removed, unless s is a history. The request applies only to a cursor that has had no seek, so a late duplicate has no effect.
 func (lc *lifecycle) seekToStart(t *task, s *Subscription, done func()) {
 	if s.Start == "" {
 		done()
@@ -197,13 +197,15 @@ func (lc *lifecycle) seekToStart(t *task, s *Subscription, done func()) {
 	lc.loop.Go(func() {
 		ctx, cancel := context.WithTimeout(lc.loop.Context(), callTimeout)
 		defer cancel()
-		// An application cannot know how old the history is. An operator can read the refusal, and choose again.
+		// Adjust accepts a start that predates the history, because an application cannot know how far back the history goes. An
+		// operator gets a refusal instead, and can choose again.
 		request := &pb.SeekRequest{Sub: s.ID, Id: s.ID, To: s.Start, Adjust: s.CreatedBy == createdByLink}
 		_, err := rpc.Call[*pb.SeekResponse](ctx, lc.cfg.Shards, shard, request)
 		refusal, refused := errors.AsType[*rpc.Error](err)
-		refused = refused && !s.isHistory() // removing a history would lose the messages that only it has
+		refused = refused && !s.isHistory() // removing a history would lose the messages that nothing else retains
 		if err != nil && !refused {
-			// The seek will be repeated. The task stays busy during the pause, so no other advance repeats it sooner.
+			// The seek will be retried. The task stays busy during the delay, so that another call to advance cannot retry
+			// sooner.
 			tick.Sleep(lc.loop.Context(), retryDelay)
 		}
 		lc.loop.Post(func() {

@@ -12,10 +12,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// An application is deployed before or after an operator edits its subscription, and may be rolled back. So a subscription
-// remembers its earlier addresses and selectors, and a link that asks for those attaches as if it had asked for the current ones.
+// An application may be deployed before or after an operator edits the subscription, and may be rolled back. So a subscription
+// remembers its former addresses and selectors, and a link that asks for a former definition attaches to the current definition.
 
-// maxFormer bounds the earlier addresses and selectors of a subscription. None is forgotten, because an absent client may still use it.
+// maxFormer bounds the former addresses and selectors of a subscription. None is ever evicted, because an offline client may
+// still use it.
 const maxFormer = 1024
 
 func hashText(text string) uint64 {
@@ -28,7 +29,7 @@ func (s *Subscription) copyRevision() *pb.MetaRevision {
 	return proto.CloneOf(cmp.Or(s.Revision, new(pb.MetaRevision)))
 }
 
-// rebound returns s as it is when the rebind has finished.
+// rebound returns a copy of s as it will be when the rebind has finished.
 func (s *Subscription) rebound(to *pb.MetaBeginRebind) *Subscription {
 	revision := s.copyRevision()
 	revision.Version = to.Version
@@ -38,7 +39,9 @@ func (s *Subscription) rebound(to *pb.MetaBeginRebind) *Subscription {
 	next.Revision = revision
 	next.Pending = nil
 	if s.Identity.Bound {
-		return &next // its consumers ask only for its name, and its bindings may change any number of times
+		// A bound queue remembers no former addresses: consumers ask only for the name, and bindings may change any number of
+		// times.
+		return &next
 	}
 	remember := func(hashes *[]uint64, text string) {
 		if hash := hashText(text); !slices.Contains(*hashes, hash) {
@@ -57,7 +60,8 @@ func (s *Subscription) rebound(to *pb.MetaBeginRebind) *Subscription {
 	return &next
 }
 
-// interestAddresses returns the addresses in whose interests s counts. During an edit, one that stays is listed twice.
+// interestAddresses returns the addresses in whose interests s counts. During an edit, an address that is in both the old and the
+// new definition is listed twice.
 func (s *Subscription) interestAddresses() []string {
 	if s.Pending == nil {
 		return s.addresses()
@@ -71,20 +75,20 @@ func (s *Subscription) hasAddresses(list string) bool {
 	return model.EveryElement(list, func(address string) bool { return slices.Contains(own, address) })
 }
 
-// countFormer returns the number of earlier addresses and selectors that a revision has. r may be nil.
+// countFormer returns the number of former addresses and selectors in r, which may be nil.
 func countFormer(r *pb.MetaRevision) int {
 	return len(r.GetFormerAddresses()) + len(r.GetFormerSelectors())
 }
 
-// serves reports whether a link may attach to s with the address and selector that it asks for.
+// serves reports whether a link may attach to s with the requested address and selector.
 func (s *Subscription) serves(in *pb.OpenRequest) bool {
-	// KeepSelector is set for a link that names its subscription and has no filter. It accepts any selector.
+	// KeepSelector is set for a link that names a subscription and has no filter. Such a link accepts any selector.
 	selectorFits := in.KeepSelector || in.Selector == s.Selector || slices.Contains(s.Revision.GetFormerSelectors(), hashText(in.Selector))
 	if isByName(in) {
 		return selectorFits
 	}
 	if wasEdited := s.Revision.GetVersion() != 0; !wasEdited && !hasExplicitName(s.Identity) {
-		// Only its JMS client has defined it, and may replace it with fewer addresses.
+		// Only the JMS client has defined s, so the addresses must match exactly. A link with fewer addresses replaces s.
 		return selectorFits && in.Address == s.Address
 	}
 	own := s.addresses()
@@ -93,7 +97,7 @@ func (s *Subscription) serves(in *pb.OpenRequest) bool {
 	})
 }
 
-// servesSharing reports whether a link may attach to s with the sharing and durability that it asks for.
+// servesSharing reports whether a link may attach to s with the requested sharing and durability.
 func (s *Subscription) servesSharing(in *pb.OpenRequest) bool {
 	link := in.Identity
 	isSharingUnspecified := isByName(in) && !link.Shared

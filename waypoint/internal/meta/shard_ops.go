@@ -11,26 +11,31 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// shardCaller sends cursor operations to the shard leaders. It batches them per shard and retries until they succeed.
-// A failed call may have been applied, so all operations are idempotent.
+// shardCaller sends cursor operations to the shard leaders, in batches per shard, and retries until a call succeeds. A failed
+// call may have been applied, so all operations are idempotent.
 //
-// A failed call, or one from a deposed leader, may also arrive arbitrarily late. It must not then start a cursor that a
-// later call has ended, or end a queue that has returned to service. So calls are numbered, and a shard applies only
-// the next number. A leader learns that number in two ways: from its own successful call, or from a shard's refusal,
-// after which it verifies its leadership. Once a shard has applied a call of a newer leader, neither is possible.
+// A failed call, or a call from a deposed leader, may also arrive arbitrarily late. The late call must not start a cursor that a
+// later call has ended, or end a queue that has returned to service. So calls are numbered, and a shard applies only the next
+// number. A leader learns that number either from its own successful call, or from a shard's refusal, after which the leader
+// verifies its leadership. Neither is possible once the shard has applied a call of a newer leader.
+//
+// For example, call 7 of leader A is delayed, and B becomes the leader. The shard refuses B's call 1 and names 7. B verifies its
+// leadership and sends its operations as call 7. When A's call arrives, the shard refuses and names 8, but A cannot adopt that
+// number because A's verification fails.
 type shardCaller struct {
 	*env
 	queues map[uint32]*shardQueue
 }
 
-// shardQueue holds the operations for one shard. One call is in flight at a time and carries everything queued before
-// it, so that the shard commits many cursors in one entry.
+// shardQueue holds the operations for one shard. At most one call is in flight, and the operations that are queued meanwhile form
+// the next call, so that the shard commits many cursors in one entry.
 //
-// Changes of limits are queued separately, and each call takes only a few. A policy change may affect every cursor and
-// trim every backlog, and other operations must not wait behind that.
+// Changes of limits are queued separately, and each call takes at most maxLimitsPerCall. A policy change may affect every cursor
+// and trim every backlog, and other operations must not wait behind that work.
 type shardQueue struct {
-	shard    uint32
-	number   uint64 // of the next call; a new leader's guess of 1 is right only if the shard has never applied a call
+	shard uint32
+	// number is the number of the next call. A new leader guesses 1, which is right only if the shard has never applied a call.
+	number   uint64
 	ops      []shardOp
 	limits   []shardOp
 	inFlight bool
@@ -38,8 +43,8 @@ type shardQueue struct {
 	retryAt  time.Time
 }
 
-// shardOp is one operation on the cursor of sub, in the form of a request that has only that operation. done is called when
-// the shard has applied the operation, or has refused it for good.
+// shardOp is one operation on the cursor of sub, in the form of a request that has only that operation. done is called when the
+// shard has applied the operation, or has refused it permanently.
 type shardOp struct {
 	sub     uint64
 	request *pb.UpdateCursorsRequest
@@ -89,8 +94,8 @@ func (queue *shardQueue) nextBatch() []shardOp {
 	return batch
 }
 
-// flush starts a call to every shard that has operations queued and no call in flight. It returns the time of the next
-// retry, or zero.
+// flush starts a call to every shard that has operations queued and no call in flight, and returns the time of the next retry, or
+// zero.
 func (sc *shardCaller) flush(now time.Time) (next time.Time) {
 	for _, queue := range sc.queues {
 		switch {
@@ -121,8 +126,8 @@ func (sc *shardCaller) call(queue *shardQueue) {
 
 func (sc *shardCaller) callDone(queue *shardQueue, batch []shardOp, resp *pb.UpdateCursorsResponse, err error) {
 	if err == nil && resp.ExpectedNumber != 0 {
-		// The shard has refused the call's number. A deposed leader must not adopt the right one, so the leadership is
-		// verified first. The queue stays in flight until then.
+		// The shard has refused the call's number. A deposed leader must not adopt the expected number, so verify the leadership
+		// first. queue.inFlight stays set until then.
 		sc.leadership.whenVerified(func() {
 			queue.number = resp.ExpectedNumber
 			queue.inFlight = false
@@ -132,7 +137,7 @@ func (sc *shardCaller) callDone(queue *shardQueue, batch []shardOp, resp *pb.Upd
 	}
 	queue.inFlight = false
 	if err != nil {
-		// The number stays the same. If the shard did apply the call, it refuses the retry and names the next number.
+		// The number stays the same. If the call was applied after all, the shard refuses the retry and names the next number.
 		if queue.failures == 0 {
 			sc.log.Warn("cannot reach a shard to update subscriptions; retrying", "shard", queue.shard, "error", err)
 		}
@@ -156,8 +161,8 @@ func (sc *shardCaller) callDone(queue *shardQueue, batch []shardOp, resp *pb.Upd
 // statsTimeout bounds a call of cursorStats.
 const statsTimeout = 3 * time.Second
 
-// cursorStats returns the statistics of those subs that have a cursor in the shard, by subscription. It blocks, so it must
-// not run on the loop's goroutine.
+// cursorStats returns the statistics of each subscription in subs that has a cursor in the shard, by ID. cursorStats blocks, so
+// it must not run on the loop's goroutine.
 func (e *env) cursorStats(shard uint32, subs []uint64) (map[uint64]*pb.CursorStats, error) {
 	ctx, cancel := context.WithTimeout(e.loop.Context(), statsTimeout)
 	defer cancel()
@@ -169,8 +174,8 @@ func (e *env) cursorStats(shard uint32, subs []uint64) (map[uint64]*pb.CursorSta
 	return stats, err
 }
 
-// countBacklogs asks a shard for the statistics of subscriptions that are about to be removed, and then calls each on the loop
-// for every one of them. backlog is nil if the shard has not responded.
+// countBacklogs asks a shard for the statistics of subscriptions that are about to be removed. The function each is then called
+// for every subscription, on the loop's goroutine. backlog is nil if the shard has not responded.
 func (e *env) countBacklogs(shard uint32, subs []*Subscription, each func(s *Subscription, backlog *pb.CursorStats)) {
 	for chunk := range slices.Chunk(subs, maxOpsPerCall) {
 		var ids []uint64

@@ -10,7 +10,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// Slots holds the shard of each slot.
+// Slots holds the shard of each slot. rpc.Slot maps a namespace to a slot.
 type Slots [rpc.Slots]uint32
 
 // spreadSlots assigns the slots to shards 1 to n, round-robin.
@@ -25,9 +25,9 @@ func spreadSlots(n uint32) []uint32 {
 // Shard returns the shard that stores a namespace.
 func (s *Slots) Shard(namespace string) uint32 { return s[rpc.Slot(namespace)] }
 
-// movedBy returns the addresses that policy would place in another shard, and the patterns that it would spread
-// over several, sorted. It considers the given addresses and
-// those of all subscriptions, in any state: a subscription may have a cursor for as long as it has a record.
+// movedBy returns the addresses that policy would place in another shard, and the patterns that policy would spread over several
+// shards, sorted. It checks the given addresses and the addresses of all subscriptions in any state, because a subscription may
+// have a cursor for as long as the record exists.
 func (m *Machine) movedBy(policy *model.Policy, addresses []string) []string {
 	m.mu.RLock()
 	defer m.mu.RUnlock()

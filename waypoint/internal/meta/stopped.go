@@ -8,8 +8,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// No request waits for a stopped shard (see rpc.ShardWatch). It would hold one of its user's workers at the router,
-// which requests for the other shards need too (G15). Steps that have begun still finish when the shard returns.
+// No request waits for a stopped shard (see rpc.ShardWatch). A waiting request would occupy one of the user's workers at the
+// router, which requests for the other shards need too (G15). Lifecycle steps that have begun still finish when the shard
+// returns.
 
 // checkShard returns a refusal if the shard of an address is stopped.
 func (e *env) checkShard(address string) *rpc.Error {
@@ -19,7 +20,7 @@ func (e *env) checkShard(address string) *rpc.Error {
 	return nil
 }
 
-// failIfStopped fails a request that waits for a subscription in a stopped shard, and reports whether it did.
+// failIfStopped fails a request that waits for a subscription in a stopped shard, and reports whether the request was failed.
 func (lc *lifecycle) failIfStopped(id uint64, q *request) bool {
 	s := lc.machine.sub(id)
 	// A report of partition loss must be recorded, however long that takes.
@@ -46,9 +47,9 @@ func (lc *lifecycle) failStoppedWaiters() (failed bool) {
 	return failed
 }
 
-// checkStopped refuses a new, prepared policy that changes what a stopped shard retains. Otherwise it returns the IDs
-// of the histories in stopped shards. Their unfinished steps belong to an earlier policy, so this one need not wait for
-// them.
+// checkStopped refuses the prepared policy next if it changes what a stopped shard retains. Otherwise checkStopped returns the
+// IDs of the histories in stopped shards. Any unfinished steps of these histories belong to an earlier policy, so the change to
+// next need not wait.
 func (r *historyReconciler) checkStopped(next *model.Policy) (unaffected map[uint64]bool, refusal *rpc.Error) {
 	unaffected = map[uint64]bool{}
 	for _, s := range r.machine.retentions() {

@@ -2,13 +2,14 @@ package meta
 
 import "github.com/posthouse/posthouse/waypoint/internal/rpc"
 
-// subscriberIndex keeps the rpc.Subscribers of each address.
+// subscriberIndex tracks whether each address has no durable subscription, one or several; see rpc.Subscribers. The hashes of the
+// names are combined with XOR, so when a single subscription remains, names is the hash of that subscription's name.
 type subscriberIndex map[string]struct {
 	count int32
-	names rpc.Subscribers // the XOR of each one's rpc.SoleSubscriber
+	names rpc.Subscribers // the XOR of the rpc.SoleSubscriber values of the subscriptions
 }
 
-// add adds a subscription if n is 1, and removes it if n is -1. Routers know the queues without this index.
+// add adds s to the index if n is 1, and removes s if n is -1. Queues are left out, because routers learn of queues separately.
 func (x subscriberIndex) add(s *Subscription, n int32) {
 	isInService := s.HasInterest && !s.State.ended()
 	if !isInService || s.isHistory() || s.Identity.Volatile || s.Identity.Queue {

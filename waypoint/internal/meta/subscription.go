@@ -14,8 +14,9 @@ import (
 // State is a subscription's stage in its lifecycle. The values are part of the storage format.
 type State uint8
 
-// A subscription is Creating until every router knows its address's interest, then Active, and finally Removing until
-// its record is deleted. Between Active and Removing it may be Deleted, from which it can return to Active.
+// A subscription is Creating until every router knows the interest in its address, then Active, and finally Removing until the
+// record is deleted. Between Active and Removing, a subscription may be Deleted, which means that an undelete can still make it
+// Active again.
 const (
 	Creating State = 1
 	Active   State = 2
@@ -40,15 +41,15 @@ func (s State) String() string {
 	return fmt.Sprintf("state-%d", uint8(s))
 }
 
-// Subscription is a durable subscription or a queue. Copies share their pointers and Losses, which must not be
-// modified. Times are the cluster's elapsed time in milliseconds.
+// Subscription is a durable subscription or a queue. Copies share the pointer fields and Losses, which must not be modified.
+// Times are the cluster's elapsed time in milliseconds.
 type Subscription struct {
 	// ID is never reused. See subscriptionID.
 	ID       uint64
 	Identity *pb.Identity
 	Address  string
 	Selector string       // empty selects all messages
-	Start    string       // the model.Start at which it began; empty for "latest"
+	Start    string       // the initial position, as a model.Start; empty for "latest"
 	Terminus *pb.Terminus // from the last link that specified a lifetime; may be nil
 
 	OperatorLimits model.Limits // set by the operator; 0 means unset
@@ -60,41 +61,42 @@ type Subscription struct {
 	LimitsVersion, ShardLimitsVersion uint64
 
 	State State
-	// HasInterest means that the subscription counts in its address's interest. Every Active subscription does, except
-	// for a queue that is being retired. Epoch is what the routers must acknowledge before the next step: the epoch at
-	// which the interest appeared or disappeared, or 0.
+	// HasInterest means that the subscription counts in the interest of its address. Every Active subscription does, except for a
+	// retiring queue. Epoch is what the routers must acknowledge before the next step: the epoch at which the interest appeared
+	// or disappeared, or 0.
 	HasInterest    bool
 	Epoch          uint64
-	ActivatedIndex uint64 // the entry that made it Active, or 0
+	ActivatedIndex uint64 // the index of the activating entry, or 0
 
-	// Retiring marks an auto-created or bound queue that is to be removed if its shard finds it unused. It keeps its interest.
+	// Retiring marks an auto-created or bound queue that is to be removed if the shard finds it unused. The queue keeps its
+	// interest meanwhile.
 	Retiring bool
 
 	Gen        uint64   // generation of the latest link, or 0
 	LinkRouter routerID // the router that has or had that link; unset if the subscription is shared
-	// DetachedAt is the time of DetachEvent, the widest scope around the latest link that has ended. It is 0 while a
-	// link is attached. A subscription that has had no link yet counts as detached by a closed connection, and so does a
-	// shared one from when its shard was found to have no link.
+	// DetachEvent is the widest scope of the latest link (link, session or connection) that has ended, and DetachedAt is when.
+	// DetachedAt is 0 while a link is attached. A subscription that has had no link yet counts as connectionClosed, and so does a
+	// shared subscription from the time when the shard was found to have no link.
 	DetachedAt  int64
 	DetachEvent detachEvent
-	// FirstDetachedAt is when the link itself ended, if a later event has overwritten DetachedAt. Otherwise it is 0.
+	// FirstDetachedAt is when the link itself ended, if a later event has overwritten DetachedAt, and 0 otherwise.
 	FirstDetachedAt int64
 
 	CreatedAt int64
 	CreatedBy string // "link", "operator" or "policy"
-	Creator   string // the user whose client caused a queue; see payer
-	Replaces  uint64 // the subscription to remove when this one becomes active, or 0
-	Reason    string // why it is Removing or Deleted
+	Creator   string // the user whose client caused a queue's creation; see payer
+	Replaces  uint64 // the subscription to remove on activation, or 0
+	Reason    string // why State is Removing or Deleted
 
-	// Losses bounds, for each router, the publishes that bypassed the subscription during a partition. AckedLoss is how
-	// much of their sum the subscriber has acknowledged.
+	// Losses bounds, for each router, the publishes that bypassed the subscription during a partition. AckedLoss is how much of
+	// the total the subscriber has acknowledged.
 	Losses    []routerLoss
 	AckedLoss rpc.PartitionLoss
 
 	Deletion deletion // set if Deleted
 
-	Revision *pb.MetaRevision    // nil until an operator edits it
-	Pending  *pb.MetaBeginRebind // the address and selector that an edit is about to give it, or nil
+	Revision *pb.MetaRevision    // nil until an operator edits the subscription
+	Pending  *pb.MetaBeginRebind // the address and selector of an unfinished edit, or nil
 }
 
 // requested returns the limits before policy defaults and caps apply. The operator's settings override the client's.
@@ -103,15 +105,16 @@ func (s *Subscription) requested() model.Limits { return s.OperatorLimits.Or(s.C
 // isShared reports whether several links compete for the messages. Only the shard knows these links.
 func (s *Subscription) isShared() bool { return s.Identity.Queue || s.Identity.Shared }
 
-// isReader reports whether i is the subscription of one non-durable link with a start position.
+// isReader reports whether i identifies a reader: the subscription of a single non-durable link with a start position.
 func isReader(i *pb.Identity) bool { return i.Volatile && !i.Shared }
 
-// hasExplicitName reports whether an operator or posthouse:subscription has given the name. The other names follow from
-// a link's name, and the rules of JMS apply to them: closing removes the subscription, and redefining replaces it.
+// hasExplicitName reports whether an operator or posthouse:subscription has given the name. Any other name is derived from a
+// link's name, and the rules of JMS apply: closing the link removes the subscription, and another address or selector replaces
+// the subscription.
 func hasExplicitName(i *pb.Identity) bool { return i.Name != "" && !i.NamedByLink }
 
-// restrictVolatile returns the limits for a subscription. A non-durable one keeps no dropped messages, and never rejects a
-// publish (G9).
+// restrictVolatile returns limits, adjusted if the subscription is volatile. A volatile (non-durable) subscription keeps no
+// dropped messages, and never rejects a publish (G9).
 func restrictVolatile(volatile bool, limits model.Limits) model.Limits {
 	if !volatile {
 		return limits
@@ -158,14 +161,14 @@ func compareRouters(a, b routerID) int {
 	return cmp.Or(cmp.Compare(a.Router, b.Router), cmp.Compare(a.Incarnation, b.Incarnation))
 }
 
-// routerLoss bounds the publishes that one partitioned router accepted without storing them for a subscription.
+// routerLoss bounds the publishes that one partitioned router accepted and did not store for a subscription.
 type routerLoss struct {
 	routerID
 	Known  bool   // the router has rejoined and made its final report
 	AtMost uint64 // messages reported so far
 }
 
-// detachEvent is what ended a link. The events are ordered like the terminus expiry policies (3.5.3).
+// detachEvent is what ended a link. The events are ordered like the terminus expiry policies (AMQP 3.5.3).
 type detachEvent uint8
 
 // The values are part of the storage format.
@@ -176,7 +179,7 @@ const (
 	routerLost       detachEvent = 4 // counts as a closed connection until the router registers again
 )
 
-// positionBits is the width of the position within its entry in a subscription ID.
+// positionBits is the number of low bits in a subscription ID that hold the position within the creating log entry.
 const positionBits = 12
 
 // maxCreatesPerEntry is how many subscriptions one entry can create.
@@ -195,7 +198,7 @@ func displayName(i *pb.Identity) string {
 	return i.GetContainerId() + "/" + i.GetLinkName()
 }
 
-// unlinkedSince returns when the latest link ended, or 0 if it is attached.
+// unlinkedSince returns when the latest link ended, or 0 if the link is attached.
 func (s *Subscription) unlinkedSince() int64 { return cmp.Or(s.FirstDetachedAt, s.DetachedAt) }
 
 // attachedRouter returns the router that has or may still have the link, or the zero value if the link has ended.
@@ -206,19 +209,19 @@ func (s *Subscription) attachedRouter() routerID {
 	return routerID{}
 }
 
-// expiresAt returns when the subscription expires if no link attaches: by its terminus or by expires-after, whichever
-// is earlier. It returns false if neither applies.
+// expiresAt returns when the subscription expires if no link attaches: at the deadline of the terminus or of expires-after,
+// whichever is earlier. The result is false if neither applies.
 func (s *Subscription) expiresAt(timeline *clustertime.Timeline) (int64, bool) {
-	// Only the shard knows a queue's links, and it reports when the queue is idle.
+	// Only the shard knows a queue's links, so the shard reports when a queue is idle.
 	if s.DetachedAt == 0 || s.State != Active || s.Identity.Queue {
 		return 0, false
 	}
 	if s.Identity.Volatile {
-		// A non-durable subscription ends with its last link, whatever its terminus says.
+		// A non-durable subscription ends with its last link, regardless of the terminus.
 		return s.DetachedAt, true
 	}
 	at, expires := s.terminusDeadline(timeline)
-	// A huge value, such as model.Unlimited, means never. It would overflow the deadline.
+	// A huge value, such as model.Unlimited, means never, and would overflow the deadline.
 	if after := s.Limits.ExpiresAfterMS; after != 0 && after < 1<<62 {
 		if byLimit := timeline.Deadline(s.unlinkedSince(), int64(after)); !expires || byLimit < at {
 			return byLimit, true
@@ -227,8 +230,8 @@ func (s *Subscription) expiresAt(timeline *clustertime.Timeline) (int64, bool) {
 	return at, expires
 }
 
-// terminusDeadline returns when the terminus expires, or false if its timer has not started. The timer starts with the
-// event that the expiry policy names, and the default policy is session-end (3.5.3).
+// terminusDeadline returns when the terminus expires, or false if the expiry timer has not started. The timer starts with the
+// event that the expiry policy names, which is session-end by default (AMQP 3.5.3).
 func (s *Subscription) terminusDeadline(timeline *clustertime.Timeline) (int64, bool) {
 	starts := sessionEnded
 	switch s.Terminus.GetExpiryPolicy() {
@@ -246,8 +249,8 @@ func (s *Subscription) terminusDeadline(timeline *clustertime.Timeline) (int64, 
 	return timeline.Deadline(s.DetachedAt, int64(s.Terminus.GetTimeout())*1000), true
 }
 
-// nameKey is what must be unique among one owner's subscriptions: the name, or the container-id and link name. So no
-// user can take another's name. Queues have a separate set of names.
+// nameKey is what must be unique among an owner's subscriptions: the name, or the container-id and link name. The key includes
+// the owner, so that no user can take another user's name. Queues have a separate set of names.
 type nameKey struct {
 	owner, name, container, link string
 	queue                        bool
@@ -263,7 +266,7 @@ func nameKeyOf(i *pb.Identity) nameKey {
 	return nameKey{owner: i.GetOwner(), container: i.GetContainerId(), link: i.GetLinkName()}
 }
 
-// endsWithLink reports whether s is non-durable and expires on detach, so its backlog need not outlive its link.
+// endsWithLink reports whether s is non-durable and expires on detach, so that the backlog need not outlive the link.
 func (s *Subscription) endsWithLink() bool {
 	return s.Terminus.GetDurable() == 0 && s.Terminus.GetExpiryPolicy() == "link-detach" && s.Terminus.GetTimeout() == 0
 }
@@ -287,5 +290,5 @@ func (d deletion) wall(timeline *clustertime.Timeline) deletion {
 	return deletion{At: at, Until: at + d.Until - d.At}
 }
 
-// addresses returns the addresses and patterns that s receives. There are several if its Address is a list.
+// addresses returns the addresses and patterns that s receives. There are several if s.Address is a list.
 func (s *Subscription) addresses() []string { return slices.Collect(model.Elements(s.Address)) }

@@ -9,26 +9,27 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// Without its queue an address would be a topic, which accepts and discards the messages of publishers that do not know of
-// the removal. So a removed queue leaves a tombstone, and routers reject publishes to its address.
+// When a queue is removed, the address would turn into a topic, which would accept and discard the messages of publishers that do
+// not know of the removal. So a removed queue leaves a tombstone, and routers reject publishes to the address.
 //
-// The entry that starts the removal adds the tombstone, so a router never sees the address without both. Routers learn of
-// it like of an interest, and persist it. It ends when its time is over, when a new queue adds its interest, or when the
-// policy no longer allows a queue at the address. A queue that a durable pattern matches leaves none; see patterns.go.
+// The log entry that starts the removal adds the tombstone, so a router always sees the queue or the tombstone. Routers receive
+// and persist tombstones in the same way as interests. A tombstone ends when it expires, when a new queue adds an interest, or
+// when the policy no longer allows a queue at the address. A queue that a durable pattern matches leaves no tombstone; see
+// patterns.go.
 //
-// A tombstone's memory stays charged to the user who paid for the queue. A user who creates and removes many queues is
-// therefore refused new ones, and no tombstone has to end early (G15).
+// A tombstone's memory stays charged to the user who paid for the queue. A user who creates and removes many queues is therefore
+// refused new queues, and no tombstone has to be evicted early (G15).
 
 // tombstoneUsage returns what the tombstone at an address costs.
 func tombstoneUsage(address string, t *pb.MetaTombstoneRecord) usage {
 	const (
 		recordBytes   = 256
-		addressCopies = 4 // in meta, its log of changes, and the router's table and its file
+		addressCopies = 4 // in Machine.tombstones, Machine.interestLog, and the router's table and file
 	)
 	return usage{memory: uint64(recordBytes + len(t.Payer) + addressCopies*len(address))}
 }
 
-// tombstoneIsOver reports whether a tombstone's time is over at the elapsed time now.
+// tombstoneIsOver reports whether a tombstone has expired at the elapsed time now.
 func tombstoneIsOver(t *pb.MetaTombstoneRecord, now int64, timeline *clustertime.Timeline) bool {
 	return timeline.Deadline(t.RemovedAt, t.DurationMs) <= now
 }
@@ -42,7 +43,7 @@ func (a *applyContext) addTombstone(queue *Subscription, durationMS int64) {
 		t.Exclusive = true
 	}
 	if t.DurationMs <= 0 || !queue.queueAllowedBy(a.policy) {
-		return // in the second case the policy has made the address a topic already, and it may be in use as one
+		return // If the policy does not allow the queue, the address is already a topic, and may have publishers.
 	}
 	address := queue.queueAddress()
 	a.deleteTombstone(address)
@@ -52,7 +53,7 @@ func (a *applyContext) addTombstone(queue *Subscription, durationMS int64) {
 	a.logInterestChange(address)
 }
 
-// deleteTombstone deletes the tombstone at an address, if there is one.
+// deleteTombstone deletes the tombstone at an address, if any.
 func (a *applyContext) deleteTombstone(address string) {
 	t := a.tombstones[address]
 	if t == nil {
@@ -81,7 +82,7 @@ func (a *applyContext) deleteNonQueueTombstones() {
 	}
 }
 
-// overdueTombstones returns the addresses whose tombstones are over at the elapsed time now, in no particular order.
+// overdueTombstones returns the addresses whose tombstones have expired at the elapsed time now, in no particular order.
 func (m *Machine) overdueTombstones(now int64, timeline *clustertime.Timeline) (addresses []string) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -93,7 +94,7 @@ func (m *Machine) overdueTombstones(now int64, timeline *clustertime.Timeline) (
 	return addresses
 }
 
-// expireTombstones proposes to delete the tombstones that are over.
+// expireTombstones proposes to delete the expired tombstones.
 func (ex *expirer) expireTombstones() {
 	if ex.pendingTombstones > 0 {
 		// The previous batch is still being committed, and the scan would find the same tombstones.

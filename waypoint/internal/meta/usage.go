@@ -10,14 +10,15 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// usage is what some subscriptions and queues cost.
+// usage is the cost of a set of subscriptions and queues.
 type usage struct {
-	// These leave out Removing and Deleted subscriptions, which give way to live ones; see quotaLedger.overQuota.
+	// These fields omit Removing and Deleted subscriptions, which are evicted in favor of live subscriptions; see
+	// quotaLedger.overQuota.
 	subs      uint64 // including queues
 	queues    uint64
-	high, low uint64 // the 128-bit sum of their max-bytes, any of which may be model.Unlimited
+	high, low uint64 // the sum of max-bytes, in 128 bits because any term may be model.Unlimited
 
-	// These count every subscription until its record is gone.
+	// These fields count every subscription until its record is gone.
 	records uint64
 	memory  uint64 // in bytes, on each member
 
@@ -51,18 +52,18 @@ func liveUsage(queue bool, maxBytes uint64) usage {
 	return u
 }
 
-// memory estimates the bytes that s takes on a member that leads both meta and its shard. It depends only on the record,
-// so a restarted node needs no more than what was admitted.
+// memory estimates the bytes that s takes on a member that leads both meta and the shard of s. The estimate depends only on the
+// record, so a restarted node needs no more than what was admitted.
 //
-// An idle subscription takes less than half of the estimate. But any publisher can bring it to its limit, where it
-// keeps a gap and a dispatcher, and nothing can be refused by then.
+// An idle subscription takes less than half of the estimate. But any publisher can fill the backlog to the limit, where the
+// subscription also needs a gap and a dispatcher, and by then it is too late to refuse the subscription.
 func (s *Subscription) memory() uint64 {
 	const (
-		recordBytes    = 7168 // the record, the cursor with a full gap, its dispatcher, a topic, and their entries in indexes
-		viewBytes      = 1024 // the entries of a pattern, a selector or an element of a list in indexes
-		formerBytes    = 32   // an earlier address or selector, in the record and the cursor
-		nameCopies     = 4    // in meta, the cursor, its definition and the shard's leader
-		addressCopies  = 8    // also in the topic, the router's table and its file, and the pattern indexes
+		recordBytes    = 7168 // the record, the cursor with a full gap, the dispatcher, a feed, and index entries
+		viewBytes      = 1024 // the index entries of a pattern, a selector or an element of a list
+		formerBytes    = 32   // a former address or selector, in the record and the cursor
+		nameCopies     = 4    // in meta, the cursor, the cursor's definition and the shard's leader
+		addressCopies  = 8    // also in the feed, the router's table and file, and the pattern indexes
 		selectorCopies = 4    // as for names
 	)
 	id := s.Identity
@@ -87,7 +88,7 @@ func capabilityBytes(t *pb.Terminus) (n int) {
 
 // accounts holds the usage of each user. The zero value is empty and ready for use.
 type accounts struct {
-	byUser map[string]usage // has no zero values
+	byUser map[string]usage // users whose usage is zero have no entry
 	total  usage
 }
 
@@ -171,8 +172,8 @@ func (u usage) exceeds(caps model.UserCaps) bool {
 	return u.subs > caps.MaxSubscriptions || tooManyBytes
 }
 
-// grant returns the max-bytes for a subscription that has current, which u includes, and requests wanted. It may grow
-// by what the cap leaves. A lower cap never shrinks it, because that would drop messages.
+// grant returns the max-bytes for a subscription that requests wanted. current is the present max-bytes, which u includes. The
+// limit may grow by what the cap leaves. A lowered cap never shrinks the limit, because that would drop messages.
 func (u usage) grant(caps model.UserCaps, current, wanted uint64) uint64 {
 	if wanted <= current || caps.MaxBytes == model.Unlimited {
 		return wanted
@@ -180,8 +181,8 @@ func (u usage) grant(caps model.UserCaps, current, wanted uint64) uint64 {
 	return min(wanted, current+u.remaining(caps.MaxBytes))
 }
 
-// PreviewLimits returns the limits that each subscription in all would have under policy, if they were adjusted in that
-// order.
+// PreviewLimits returns the limits that each subscription in all would have under policy, if the subscriptions were adjusted in
+// that order.
 func PreviewLimits(policy *model.Policy, all []*pb.SubscriptionInfo) []model.Limits {
 	used := usageByPayer(all)
 	out := make([]model.Limits, len(all))
@@ -201,7 +202,7 @@ func PreviewLimits(policy *model.Policy, all []*pb.SubscriptionInfo) []model.Lim
 	return out
 }
 
-// payerOf is Subscription.payer.
+// payerOf is like Subscription.payer, for a pb.SubscriptionInfo.
 func payerOf(i *pb.SubscriptionInfo) string { return cmp.Or(i.Creator, i.Owner) }
 
 func ended(i *pb.SubscriptionInfo) bool {

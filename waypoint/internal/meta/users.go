@@ -19,12 +19,12 @@ type UserUsage struct {
 	Subscriptions uint64 // including queues
 	Queues        uint64
 	memory        uint64
-	MaxBytes      uint64 // sum of their max-bytes; model.Unlimited if any is unlimited
+	MaxBytes      uint64 // the sum of max-bytes; model.Unlimited if any is unlimited
 	Caps          model.UserCaps
 }
 
-// usedRatio returns the fraction of a cap that is used, or 0 if there is no cap. It exceeds 1 if the cap was lowered
-// below the usage.
+// usedRatio returns the fraction of a cap that is used, or 0 if there is no cap. The ratio exceeds 1 if the cap was lowered below
+// the usage.
 func usedRatio(used, limit uint64) float64 {
 	if limit == model.Unlimited {
 		return 0
@@ -38,8 +38,8 @@ func (u *UserUsage) maxRatio() float64 {
 		usedRatio(u.Queues, u.Caps.MaxQueues))
 }
 
-// UsageOf returns the usage of each owner in all, and of each user that the policy names. Those nearest to a cap come
-// first.
+// UsageOf returns the usage of each user who pays for a live subscription in all, and of each user that the policy names. The
+// users nearest to a cap come first.
 func UsageOf(policy *model.Policy, all []*pb.SubscriptionInfo) []UserUsage {
 	used := usageByPayer(all)
 	for _, rule := range policy.UserPolicy.Users {

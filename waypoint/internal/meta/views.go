@@ -10,48 +10,51 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// A shard's work for one message grows with the views that match its address: it evaluates each view's selector, and
-// writes a record for each view that selects the message. This file bounds that work for every possible address.
+// A shard's work for one message grows with the views that match the message's address: the shard evaluates each view's selector,
+// and writes a record for each view that selects the message. This file bounds that work, called the load, for every possible
+// address.
 //
-// Think of the views as a tree of address segments. At each node, an address follows at most one literal branch, and
-// both wildcard branches. So no address has a higher load than the root's peak:
+// Think of the views as a tree of address segments. At each node, an address follows at most one literal branch, and both
+// wildcard branches. So no address has a higher load than the root's peak:
 //
 //	peak(node) = peak("*") + peak("#") + the highest peak of a literal branch, or of the views that end at the node
 //
-// A new view is admitted if the heaviest choice of branches that includes it stays within the bounds. Summing all views
-// that overlap it would be simpler, but would refuse "devices/#" beside 10,000 patterns "devices/<id>/#".
+// A new view is admitted if the heaviest choice of branches that includes the view stays within the bounds. Summing all
+// overlapping views would be simpler, but would refuse "devices/#" beside 10,000 patterns "devices/<id>/#": the sum is 10,001
+// views, although the peak is only 2.
 //
-// A view with a list is in the tree once for each element.
+// A view with a list of addresses is in the tree once for each element.
 
 // Bounds on the filtered views that match one address.
 const (
 	maxViews  = 2222      // one user can have 2,000, because the last tenth is reserved
-	maxWeight = 1_000_000 // the sum of their selectors' weights
+	maxWeight = 1_000_000 // bounds the sum of the selectors' weights
 )
 
-// view is the set of messages that a subscription receives. Subscriptions with the same view share its cost.
+// view is the set of messages that a subscription receives. Subscriptions with the same view share the cost.
 type view struct{ address, selector string }
 
 func (s *Subscription) view() view { return view{s.Address, s.Selector} }
 
-// filtered reports whether v has a selector or a pattern. Other views are not counted, because an address has only one.
+// filtered reports whether v has a selector or a pattern. Unfiltered views are not counted, because an address has at most one.
 func (v view) filtered() bool { return v.selector != "" || model.IsPattern(v.address) }
 
-// pathOf returns the segments of an address or pattern, each followed by '/'. Treating both separators alike can only raise a peak.
+// pathOf returns the segments of an address or pattern, each followed by '/'. Treating '.' and '/' alike is safe, because that
+// can only raise a peak.
 func pathOf(address string) string { return strings.ReplaceAll(address, ".", "/") + "/" }
 
 func (v view) load() load {
 	return load{views: 1, weight: selector.CostOf(v.selector).Weight}
 }
 
-// load is what some views cost for each message.
+// load is the cost of a set of views for each message.
 type load struct{ views, weight int }
 
 func (l load) plus(m load) load  { return load{l.views + m.views, l.weight + m.weight} }
 func (l load) minus(m load) load { return load{l.views - m.views, l.weight - m.weight} }
 func (l load) max(m load) load   { return load{max(l.views, m.views), max(l.weight, m.weight)} }
 
-// viewIndex holds the filtered views of all subscriptions, and those of each user. Only the leader has one.
+// viewIndex holds the filtered views of all subscriptions, in total and by user. Only the leader has a viewIndex.
 type viewIndex struct {
 	all    viewSet
 	byUser map[string]viewSet
@@ -63,7 +66,7 @@ func newViewIndex(subs []*Subscription) *viewIndex {
 	for _, s := range subs {
 		byUser[s.payer()] = append(byUser[s.payer()], s)
 	}
-	// With all paths in place, add inserts none. Inserting them one by one would take quadratic time.
+	// Build the sorted paths up front, because letting add insert each path would take quadratic time.
 	x := &viewIndex{all: viewSet{paths: sortedPaths(subs)}, byUser: map[string]viewSet{}}
 	for user, own := range byUser {
 		x.byUser[user] = viewSet{paths: sortedPaths(own)}
@@ -90,18 +93,20 @@ func (x *viewIndex) update(s *Subscription, change func(*viewSet, view)) {
 	}
 }
 
-// claims returns what the new subscription s adds to the load of the addresses that it matches.
+// claims returns what the new subscription s adds to the load of the matching addresses.
 func (x *viewIndex) claims(s *Subscription) []account.Claim {
 	v := s.view()
 	if !v.filtered() {
 		return nil
 	}
 	own := x.byUser[s.payer()]
-	// Each user has this bound to itself. It limits the time that every router needs to match any address.
+	// The bound on shapes applies to each user separately, and limits the time that a router needs to match any address.
 	shapes := account.Claim{Resource: resourceShapes, Total: uint64(own.shapes.Segments()), Bound: model.MaxShapeSegments}
 	shapes.Amount = uint64(own.shapeGrowth(v))
 	if x.all.refs[v] > 0 {
-		return []account.Claim{shapes} // the view exists, but may outlast the subscriptions that have paid for its shape
+		// An existing view adds no load. The shape is still claimed, because s may outlive the subscriptions that have paid for
+		// the shape.
+		return []account.Claim{shapes}
 	}
 	var onlyThisView viewSet
 	onlyThisView.add(v)
@@ -120,12 +125,12 @@ func (x *viewIndex) peakOf(user string) load { return viewNode{paths: x.byUser[u
 
 // viewSet is a set of views. The zero value is empty and ready for use.
 type viewSet struct {
-	refs   map[view]int   // the number of subscriptions
+	refs   map[view]int   // the number of subscriptions with each view
 	paths  []pathLoad     // sorted, so each node of the tree is a range
-	shapes model.ShapeSet // of the views with a pattern
+	shapes model.ShapeSet // the shapes of the views' patterns
 }
 
-// pathLoad is the load of the views that have one path.
+// pathLoad is the total load of the views with the same path.
 type pathLoad struct {
 	path string
 	load load
@@ -170,7 +175,7 @@ func (vs *viewSet) add(v view) {
 func (vs *viewSet) remove(v view) {
 	switch vs.refs[v] {
 	case 0:
-		// A newer leader has created it, and this one has not noticed yet that it is deposed.
+		// A newer leader has created the subscription, and this leader has not noticed yet that it is deposed.
 	case 1:
 		delete(vs.refs, v)
 		cost := v.load()
@@ -209,7 +214,7 @@ func (vs *viewSet) peakThrough(v view) (highest load) {
 	return highest
 }
 
-// viewNode is a node of the tree: the paths that share their first depth bytes, which are whole segments.
+// viewNode is a node of the tree: the paths whose first depth bytes are equal. depth is at a segment boundary.
 type viewNode struct {
 	paths []pathLoad
 	depth int
@@ -217,7 +222,7 @@ type viewNode struct {
 
 var wildcardSegments = []string{"*/", "#/"}
 
-// branch returns the child for a segment, which includes its '/'.
+// branch returns the child for a segment. segment includes the trailing '/'.
 func (n viewNode) branch(segment string) viewNode {
 	start := sort.Search(len(n.paths), func(i int) bool { return n.paths[i].path[n.depth:] >= segment })
 	rest := n.paths[start:]
@@ -225,9 +230,9 @@ func (n viewNode) branch(segment string) viewNode {
 	return viewNode{rest[:end], n.depth + len(segment)}
 }
 
-// cutEnd separates the load of the views that end at n from its branches.
+// cutEnd returns the load of the views that end at n, and n with only the branches.
 func (n viewNode) cutEnd() (load, viewNode) {
-	// A path that ends at n is a prefix of all the others, so it sorts first.
+	// A path that ends at n is a prefix of all the other paths, and so sorts first.
 	if len(n.paths) == 0 || len(n.paths[0].path) > n.depth {
 		return load{}, n
 	}
@@ -277,11 +282,11 @@ func (n viewNode) wildcardPeak(except string) (sum load) {
 	return sum
 }
 
-// fork identifies a node by its path, and the wildcard branch taken there. wildcard is empty for any literal branch.
+// fork identifies a node by path, and the wildcard branch that is taken at the node. wildcard is empty for any literal branch.
 type fork struct{ node, wildcard string }
 
-// peakThrough is peak, for the choices of branches that include path. n must be the root.
-// siblings caches the load of the other branches at each fork, so that the elements of a list share one scan of them.
+// peakThrough is like peak, but considers only the choices of branches that include path. n must be the root. siblings caches the
+// load of the other branches at each fork, so that these branches are scanned only once for all elements of a list.
 func (n viewNode) peakThrough(path string, siblings map[fork]load) (sum load) {
 	for segment := range strings.SplitAfterSeq(path, "/") {
 		at := fork{node: path[:n.depth]}
@@ -292,7 +297,7 @@ func (n viewNode) peakThrough(path string, siblings map[fork]load) (sum load) {
 			// An address that takes this branch also takes the other wildcard branches.
 			siblings[at] = n.wildcardPeak(at.wildcard)
 			if at.wildcard != "" {
-				// A wildcard leaves the address's segment open, so the address may also take the heaviest literal branch.
+				// A wildcard matches any segment, so the address may also take the heaviest literal branch.
 				siblings[at] = siblings[at].plus(n.literalPeak())
 			}
 		}

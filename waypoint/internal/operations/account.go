@@ -16,7 +16,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// Account returns what a user holds in the whole cluster. It leaves out the resources of single nodes.
+// Account returns a user's resource usage across the whole cluster. Per-node resources are not included.
 func (a *Admin) Account(ctx context.Context, ref admin.NameRef) (account admin.Account, err error) {
 	defer a.translate(ctx, &err)
 	resp, err := callMeta[*pb.AccountResponse](ctx, a, &pb.GetAccountRequest{User: ref.Name})
@@ -34,7 +34,7 @@ func (a *Admin) Account(ctx context.Context, ref admin.NameRef) (account admin.A
 	for _, u := range resp.Usage {
 		account.Usage = append(account.Usage, usageView(u))
 	}
-	// A node without replicas need not have the cluster's setting cluster.shards.
+	// Take the number of shards from meta's shard map, because cluster.shards may be set differently on a node without replicas.
 	_, slots, err := a.policyAndSlots(ctx)
 	if err != nil {
 		return account, err
@@ -64,7 +64,8 @@ func usageView(u *pb.ResourceUsage) admin.ResourceUsage {
 // shardUsageTimeout is how long Account waits for a shard before it reports the shard as unreachable.
 const shardUsageTimeout = 2 * time.Second
 
-// addShardUsage adds the resources that each shard bounds by itself, for the shard in which the user holds the most.
+// addShardUsage adds the resources that are limited per shard. For each resource, it reports the user's highest usage in any
+// shard.
 func (a *Admin) addShardUsage(ctx context.Context, account *admin.Account, shards uint32) {
 	ctx, cancel := context.WithTimeout(ctx, shardUsageTimeout)
 	defer cancel()
@@ -93,7 +94,7 @@ func (a *Admin) addShardUsage(ctx context.Context, account *admin.Account, shard
 	}
 }
 
-// addStoredBytes adds the sum of the user's backlogs, including those that can be undeleted.
+// addStoredBytes adds the total size of the user's backlogs, including deleted subscriptions that can still be restored.
 func (a *Admin) addStoredBytes(ctx context.Context, account *admin.Account) error {
 	stored := admin.ResourceUsage{Resource: "stored bytes", Bytes: true}
 	for _, deleted := range []bool{false, true} {
@@ -112,7 +113,7 @@ func (a *Admin) addStoredBytes(ctx context.Context, account *admin.Account) erro
 	return nil
 }
 
-// unknownUsers returns the names for which a policy has caps, but that no user has.
+// unknownUsers returns the user names that have caps in the policy but do not exist.
 func (a *Admin) unknownUsers(policy *model.Policy) (names []string) {
 	for _, rule := range policy.Users {
 		if !a.userExists(rule.Name) {
@@ -125,7 +126,7 @@ func (a *Admin) unknownUsers(policy *model.Policy) (names []string) {
 // maxAccountCalls bounds the calls to meta that one call of Accounts has in flight.
 const maxAccountCalls = 8
 
-// Accounts summarizes the users that Usage lists. It leaves out the resources of single nodes and shards.
+// Accounts summarizes the users that Usage lists. Per-node and per-shard resources are not included.
 func (a *Admin) Accounts(ctx context.Context) (_ []admin.AccountSummary, err error) {
 	defer a.translate(ctx, &err)
 	ctx, cancel := a.readContext(ctx)

@@ -22,43 +22,44 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// Admin implements the admin API's operations. Its methods take and return the types of package admin, and match the
-// methods of admin.Client, which documents them. It is safe for concurrent use.
+// Admin implements the admin API's operations. The methods take and return the types of package admin, and are documented on the
+// matching methods of admin.Client. Admin is safe for concurrent use.
 type Admin struct {
 	cfg   Config
 	nodes NodeView
 	log   *slog.Logger
 	index subscriptionIndex
-	// applying holds a token while Apply runs. Comparing passwords takes a processor, so manifests take turns.
+	// applying is a semaphore that serializes calls to Apply, because comparing a manifest's passwords occupies a CPU.
 	applying chan struct{}
-	// listing holds a token while listAll runs. Each list is another copy of all subscriptions in memory, so lists take turns.
+	// listing is a semaphore that serializes calls to listAll, because each call holds a copy of all subscriptions in memory.
 	listing chan struct{}
 }
 
-// Config is what the operations use of their node. The node owns all of it, and closes it.
+// Config holds the parts of the node that the operations use. The node owns and closes these parts.
 type Config struct {
 	Node string // this node's name
-	// Incarnation identifies this process among those of the node.
+	// Incarnation distinguishes this start of the node from other starts.
 	Incarnation uint64
 	Leaders     rpc.Caller // reaches the leaders of meta and of the shards, on any node
 	Guard       *auth.Guard
 	Logger      *slog.Logger
-	// UndeleteWindow is this node's setting. It is only reported, because the value of meta's leader applies.
+	// UndeleteWindow is this node's setting, and is used only in reports. The setting of meta's leader is what takes effect.
 	UndeleteWindow time.Duration
 
 	BrokerRules BrokerRules // nil on an edge
 	Member      *Member     // nil on a node without replicas
 }
 
-// Member is the part of Config that only a node with replicas has. The operations only read the replicas, which may be
-// behind their leaders.
+// Member is the part of Config that only a node with replicas has. The operations never write to the replicas. A replica may lag
+// behind its leader.
 type Member struct {
 	Store   *storage.Store
 	Raft    *raft.Node
 	Meta    *meta.Machine
 	Shards  []*shard.Machine
 	Backups *Backups // shared by all Admins of the node
-	// Volume returns the size in bytes that the volumes of a majority of each shard's voters reach, or 0 if unknown.
+	// Volume returns a disk size in bytes, or 0 if unknown. In every shard, a majority of the voters have a volume of at least
+	// that size.
 	Volume func() uint64
 	// MaxDedupMessages is the largest deduplication window that this node's memory allows, in messages of one producer.
 	MaxDedupMessages uint64
@@ -73,25 +74,25 @@ type NodeView interface {
 	Cluster(ctx context.Context) (admin.Cluster, error)
 	// Subscriber returns the client that is attached to s, or nil if it cannot be found.
 	Subscriber(ctx context.Context, s *admin.Subscription) *admin.ClientInfo
-	// Refusals returns the refused messages that a receiver of source would have got, most recent first. It leaves out the
-	// nodes that do not respond.
+	// Refusals returns the refused messages that a receiver of source would have received, most recent first. Nodes that do not
+	// respond are omitted.
 	Refusals(ctx context.Context, source string) []admin.Refusal
 	// Brokers returns the broker rules with the state of their bridges.
 	Brokers(ctx context.Context) (admin.BrokerList, error)
 	// CheckNewQueue returns an *admin.Error if the address may be a topic with non-durable subscribers.
 	CheckNewQueue(address string) error
-	// CachedPolicy returns the policy that this node applies while it is partitioned, and since when it may be out of
-	// date. The policy is nil if the node is not partitioned.
+	// CachedPolicy returns the policy that this node applies during a partition, and the time since which that policy may be
+	// stale. The policy is nil if the node is not partitioned.
 	CachedPolicy() (policy *model.Policy, staleSince *time.Time, err error)
 }
 
-// New returns the admin operations of a node. They need not be closed.
+// New returns the admin operations of a node. An Admin need not be closed.
 func New(cfg Config, nodes NodeView) *Admin {
 	return &Admin{cfg: cfg, nodes: nodes, log: cfg.Logger, applying: make(chan struct{}, 1), listing: make(chan struct{}, 1)}
 }
 
-// translate replaces *err with an *admin.Error. Each operation defers it. If no leader responded, the message names the
-// missing nodes when this node knows them.
+// translate replaces *err with an *admin.Error, and is deferred by each operation. If no leader responded, the message names the
+// missing nodes, when known.
 func (a *Admin) translate(ctx context.Context, err *error) {
 	if _, ok := errors.AsType[*admin.Error](*err); ok || *err == nil {
 		return
@@ -123,7 +124,7 @@ func (a *Admin) readContext(ctx context.Context) (context.Context, context.Cance
 	return context.WithTimeout(ctx, electionWait)
 }
 
-// callMeta calls meta's leader, and retries until it responds or ctx ends.
+// callMeta calls meta's leader, and retries until the leader responds or ctx ends.
 func callMeta[Resp proto.Message](ctx context.Context, a *Admin, req proto.Message) (Resp, error) {
 	return rpc.Call[Resp](ctx, a.cfg.Leaders, rpc.MetaGroup, req)
 }
@@ -137,7 +138,7 @@ func isRefusal(err error, kind *admin.Error) bool {
 // newEditID returns the ID by which meta recognizes the retries of one change to the policy or the users.
 func newEditID() uint64 { return rand.Uint64() }
 
-// listAll returns the subscriptions of all pages. It waits for earlier calls, and modifies req.
+// listAll collects the subscriptions of all pages. It waits for earlier calls to finish, and modifies req.
 func (a *Admin) listAll(ctx context.Context, req *pb.ListSubscriptionsRequest) (all []*pb.SubscriptionInfo, err error) {
 	select {
 	case a.listing <- struct{}{}:
@@ -167,7 +168,8 @@ func (a *Admin) listEach(ctx context.Context, req *pb.ListSubscriptionsRequest, 
 	}
 }
 
-// listPage returns one page. It notes the unreachable shards in req, so that later pages do not wait for them again.
+// listPage returns one page of subscriptions. It records unreachable shards in req, so that later pages do not wait for these
+// shards again.
 func (a *Admin) listPage(ctx context.Context, req *pb.ListSubscriptionsRequest) (*pb.ListSubscriptionsResponse, error) {
 	page, err := callMeta[*pb.ListSubscriptionsResponse](ctx, a, req)
 	if err != nil {
@@ -184,14 +186,14 @@ func (a *Admin) listPage(ctx context.Context, req *pb.ListSubscriptionsRequest) 
 	return page, nil
 }
 
-// metaRef converts the reference in a request.
+// metaRef converts the admin API's reference to a subscription into the form that meta expects.
 func metaRef(ref admin.SubscriptionRef) *pb.SubscriptionRef {
 	return &pb.SubscriptionRef{Id: ref.ID, Name: ref.Name, Owner: ref.Owner, AnyOwner: ref.Owner == ""}
 }
 
 func byID(id uint64) *pb.SubscriptionRef { return &pb.SubscriptionRef{Id: id, AnyOwner: true} }
 
-// find returns a subscription that is not deleted, with its shard's statistics.
+// find returns a subscription that is not deleted, with the statistics from the shard.
 func (a *Admin) find(ctx context.Context, ref *pb.SubscriptionRef) (admin.Subscription, error) {
 	return a.findOne(ctx, &pb.ListSubscriptionsRequest{Ref: ref, Stats: true, AnyOwner: true})
 }
@@ -212,11 +214,12 @@ func invalidf(format string, args ...any) error {
 	return admin.Errorf(admin.ErrInvalid, format, args...)
 }
 
-// latestTime is the latest time that the admin API reports. JSON has no years above 9999, in any time zone.
+// latestTime is the latest time that the admin API reports. JSON cannot encode a year above 9999, and latestTime is within that
+// year in every time zone.
 var latestTime = time.Date(9999, time.December, 31, 0, 0, 0, 0, time.UTC)
 
-// optionalTime converts Unix milliseconds, where 0 means none. A client may have chosen them, so the result is limited
-// to the range from 1970 to latestTime.
+// optionalTime converts Unix milliseconds to a time, and 0 to nil. A client may have chosen ms, so the result is clamped to the
+// range from 1970 to latestTime.
 func optionalTime(ms int64) *time.Time {
 	if ms == 0 {
 		return nil

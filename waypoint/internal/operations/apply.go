@@ -20,45 +20,48 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// Applying a manifest has two parts.
+// This file applies a manifest, which describes the desired state of the cluster. There are two phases:
 //
-// Planning reads the cluster's state once, and edits a copy of it. So each object is checked against the state in which it
-// will be applied, such as a subscription against the manifest's own policy and users. Planning changes nothing, and
-// collects all problems.
+//  1. Planning reads the cluster's state once, and edits a copy. Each object is thus checked against the state in which the
+//     object will be applied. For example, a subscription is checked against the manifest's own policy and users. Planning
+//     changes nothing in the cluster, and collects all problems.
+//  2. Running commits the plan's steps, stage by stage, and stops at the first failure. Every stage leaves a state from which the
+//     same manifest can be planned again, so a failure needs neither a rollback nor a record of the progress.
 //
-// Running commits the plan's steps, stage by stage. It stops at the first failure. Every stage leaves a state from which
-// the same manifest can be planned again, so nothing needs to be undone or remembered.
-//
-// A client could not do this with a request for each object. It could not compare secrets, nor check a request against a
-// state that does not exist yet, and it would have to change roles and their users one at a time.
+// A client could not do the same with one request per object. The client could neither compare secrets nor check a request
+// against a state that does not exist yet, and would have to change roles and users one at a time.
 
 // stage orders the steps of a plan. The steps of one stage are independent, and run concurrently.
 type stage int
 
 const (
-	// stageAccess creates and changes roles, issuers, users, grants and brokers in one commit. So a user whose permission moves
-	// from one role to another never lacks it.
+	// stageAccess creates and changes roles, issuers, users, grants and brokers in one commit, so that a user keeps a permission
+	// that moves from one role to another.
 	stageAccess stage = iota
-	// stageHold keeps the limits that the new policy would lower until the manifest's limits raise them again. It also shares
-	// the subscriptions that get priority-delivery.
+	// stageHold pins the limits that the new policy would lower and the manifest's limits would then raise again (see
+	// limitsToHold). This stage also makes a subscription shared if the subscription gets priority-delivery.
 	stageHold
 	stagePolicy
-	// stageRelease creates queues, before a subscription makes their address a topic. It also sets the limits that take
-	// no more of a user's max-bytes, and may free some.
+	// stageRelease creates queues, before a new subscription can turn a queue's address into a topic. This stage also sets the
+	// limits that do not raise a backlog's max-bytes. Such limits may release part of the user's max-bytes cap for the next
+	// stages.
 	stageRelease
-	// stageClaim sets and creates with an explicit max-bytes, which is granted in full or refused.
+	// stageClaim creates subscriptions and sets limits where the manifest gives an explicit max-bytes, which meta either grants
+	// in full or refuses.
 	stageClaim
-	// stageRemainder sets and creates the rest, which accept what their user's max-bytes leaves.
+	// stageRemainder creates the other subscriptions and sets the other limits, which accept whatever remains of the user's
+	// max-bytes cap.
 	stageRemainder
-	// stageEdit changes addresses, selectors and sharing, once the limits that must outlast them are set.
+	// stageEdit changes addresses, selectors and sharing, after the limits that must survive these edits have been set.
 	stageEdit
-	// stageConflict fails if a client has taken the name of a listed subscription. Refusing the whole manifest would let
-	// that client block every change, even the loss of its own roles. The later stages rely on the listed subscriptions.
+	// stageConflict fails if a client has taken the name of a listed subscription. Refusing the whole manifest instead would let
+	// that client block every change, even the removal of the client's own roles. The later stages cannot run, because they rely
+	// on the listed subscriptions.
 	stageConflict
-	// stageBrokerRules replaces the rules in one commit, once their backlogs exist. An address whose rule was missing for
-	// a moment would discard messages.
+	// stageBrokerRules replaces the broker rules once the rules' backlogs exist. The replacement is a single commit, because an
+	// address whose rule was briefly missing would discard messages.
 	stageBrokerRules
-	// stagePrune deletes subscriptions after their successors have begun to store messages.
+	// stagePrune deletes subscriptions, after the replacement subscriptions have begun to store messages.
 	stagePrune
 	stagePruneAccess
 	numStages
@@ -67,13 +70,13 @@ const (
 // concurrentSteps bounds the steps that run at once.
 const concurrentSteps = 16
 
-// step is one request to the cluster, with the changes that it completes.
+// step is one request to the cluster, with the manifest changes that the request carries out.
 type step struct {
 	run     func(context.Context) error
 	changes []*admin.Change
 }
 
-// plan is the work of one Apply request.
+// plan holds the state and the steps of one Apply request.
 type plan struct {
 	a        *Admin
 	caller   *auth.Permissions
@@ -83,21 +86,21 @@ type plan struct {
 	current admin.PolicyDocument   // the policy in force
 	deleted []*pb.SubscriptionInfo // the subscriptions that can be restored, oldest first
 
-	// The copy of the state, which planning edits.
+	// The copy of the cluster's state that planning edits.
 	access *auth.State
-	policy *model.Policy // with the current broker rules
+	policy *model.Policy // includes the current broker rules
 	subs   []*pb.SubscriptionInfo
 
 	added          []*pb.SubscriptionInfo // the subscriptions and queues that the plan creates
-	addedAddresses []string               // those that its edits add to existing subscriptions
-	mayPurge       []string               // the deleted subscriptions for which it leaves no room
+	addedAddresses []string               // the addresses that the plan adds to existing subscriptions
+	mayPurge       []string               // the deleted subscriptions for which the plan leaves no room under the users' caps
 	changes        []*admin.Change
 	stages         [numStages][]step
 	result         admin.ApplyResult // Apply adds Changes at the end
 }
 
-// Apply validates a manifest and, unless the request is a dry run, changes the cluster to match it. Unless the manifest has
-// only a policy, even a dry run needs an administrator, because the result tells whether a password is a user's.
+// Apply validates a manifest and, unless the request is a dry run, changes the cluster to match the manifest. If the manifest has
+// more than a policy, even a dry run needs an administrator, because the result reveals whether a user's password matches.
 func (a *Admin) Apply(ctx context.Context, caller *auth.Permissions, req admin.ApplyRequest) (_ admin.ApplyResult, err error) {
 	defer a.translate(ctx, &err)
 	select {
@@ -106,7 +109,7 @@ func (a *Admin) Apply(ctx context.Context, caller *auth.Permissions, req admin.A
 	case <-ctx.Done():
 		return admin.ApplyResult{}, admin.Errorf(admin.ErrLimitExceeded, "this node is busy with other manifests; try again")
 	}
-	// Planning edits these lists; see splitFeed.
+	// Clone these lists, because planning modifies them; see splitFeed.
 	req.Manifest.BrokerRules = slices.Clone(req.Manifest.BrokerRules)
 	req.Manifest.Subscriptions = slices.Clone(req.Manifest.Subscriptions)
 	p := &plan{a: a, caller: caller, req: &req, manifest: &req.Manifest}
@@ -133,7 +136,7 @@ func (a *Admin) Apply(ctx context.Context, caller *auth.Permissions, req admin.A
 			result.Error = failure.Message
 			result.Condition = failure.Condition
 			if ctx.Err() != nil {
-				// The leaders may be well, and the changes too many.
+				// The leaders may be healthy, and the manifest may just have too many changes for one request.
 				result.Error = "the time for one request has ended: " + result.Error
 			}
 		} else {
@@ -147,7 +150,8 @@ func (a *Admin) Apply(ctx context.Context, caller *auth.Permissions, req admin.A
 	return *result, nil
 }
 
-// build reads the cluster's state, and plans each section. It returns an error only if it cannot finish.
+// build reads the cluster's state, and plans each section. Problems in the sections go into p.result.Problems. An error means
+// that planning could not finish.
 func (p *plan) build(ctx context.Context) (err error) {
 	if err := checkSections(p.manifest); err != nil {
 		return err
@@ -185,7 +189,7 @@ func (p *plan) build(ctx context.Context) (err error) {
 	return p.addEffect(ctx, rules)
 }
 
-// planDeletion plans a request that deletes one object. That needs no shard, so a grant can be revoked during an outage.
+// planDeletion plans a request that deletes one object. No shard is contacted, so a grant can be revoked during an outage.
 func (p *plan) planDeletion() error {
 	if len(p.manifest.Sections) > 0 {
 		return invalidf("delete: the request also has a manifest; send the two separately")
@@ -198,7 +202,7 @@ func (p *plan) planDeletion() error {
 	return nil
 }
 
-// checkSections refuses a manifest that has objects in a section which it does not name.
+// checkSections refuses a manifest that has objects in a section that m.Sections does not list.
 func checkSections(m *admin.Manifest) error {
 	for _, name := range m.Sections {
 		if !slices.Contains(admin.Sections(), name) {
@@ -227,7 +231,7 @@ func checkSections(m *admin.Manifest) error {
 	return nil
 }
 
-// addEffect reports what the plan does to stored messages. rules are the broker rules that it leaves.
+// addEffect reports what the plan does to stored messages. rules are the broker rules after the plan has run.
 func (p *plan) addEffect(ctx context.Context, rules []model.BrokerRule) (err error) {
 	if p.result.Effect, err = p.a.policyEffect(ctx, &p.current, p.policy, p.subs, p.deleted); err != nil {
 		return err
@@ -251,7 +255,7 @@ func (p *plan) addEffect(ctx context.Context, rules []model.BrokerRule) (err err
 	return nil
 }
 
-// run commits the steps. After a failure, the changes that it has not completed are Pending.
+// run commits the steps. After a failure, the unfinished changes are marked as Pending.
 func (p *plan) run(ctx context.Context) error {
 	for _, c := range p.changes {
 		c.Pending = c.Action != admin.ActionUnchanged
@@ -270,7 +274,8 @@ func (p *plan) run(ctx context.Context) error {
 		group.SetLimit(concurrentSteps)
 		for _, s := range steps {
 			group.Go(func() error {
-				// A step that has started runs to its end, so that its outcome is known.
+				// Check for a failure only before the step. A step that has started is not canceled, so that its outcome is
+				// known.
 				if err := failed.Err(); err != nil {
 					return err
 				}
@@ -290,7 +295,8 @@ func (p *plan) run(ctx context.Context) error {
 	return nil
 }
 
-// fingerprint identifies the changes, and what loses messages by them. It leaves out how many, which changes with the traffic.
+// fingerprint hashes the plan's changes and the backlogs and histories that would lose messages, so that Apply can detect a
+// change since the preview. The message counts are left out, because they vary with the traffic.
 func (p *plan) fingerprint() string {
 	hash := sha256.New()
 	for _, c := range p.changes {
@@ -323,7 +329,7 @@ func (p *plan) has(section string) bool { return slices.Contains(p.manifest.Sect
 
 func (p *plan) prunes(section string) bool { return p.req.Prune && p.has(section) }
 
-// deletes reports whether the request deletes an object that its manifest does not list.
+// deletes reports whether the request deletes an object that the manifest does not list.
 func (p *plan) deletes(section, kind, name string) bool {
 	return p.prunes(section) || p.req.Delete == admin.ObjectRef{Kind: kind, Name: name}
 }
@@ -332,7 +338,7 @@ func (p *plan) warnf(format string, args ...any) {
 	p.result.Warnings = append(p.result.Warnings, fmt.Sprintf(format, args...))
 }
 
-// place is an entry of a manifest's section, or the whole section.
+// place locates a problem in the manifest: an entry of a section, or the whole section if index is -1.
 type place struct {
 	section string
 	index   int
@@ -356,7 +362,7 @@ func (p *plan) check(at place, err error) bool {
 // nameSet holds the names that a section lists.
 type nameSet map[string]bool
 
-// add returns an error if the name is in the set already.
+// add adds a name to the set, and returns an error if the name is a duplicate.
 func (s nameSet) add(name string) error {
 	if s[name] {
 		return errListedTwice(name)
@@ -369,8 +375,8 @@ func errListedTwice(name string) error {
 	return fmt.Errorf("%.200q is listed twice; put all its fields in one entry", name)
 }
 
-// record adds the change of an object from one list of fields to another. from is nil for a new object, and to for a
-// deleted one.
+// record adds a change to the plan, given an object's old and new fields. from is nil for a new object, and to is nil for a
+// deleted object.
 func (p *plan) record(kind, name string, from, to []model.Entry) *admin.Change {
 	c := &admin.Change{Kind: kind, Name: name, Action: admin.ActionUnchanged, Fields: diffEntries(from, to)}
 	switch {
@@ -385,14 +391,14 @@ func (p *plan) record(kind, name string, from, to []model.Entry) *admin.Change {
 	return c
 }
 
-// schedule adds a step that makes the changes, unless none of them changes anything.
+// schedule adds a step that makes the changes, unless every change is admin.ActionUnchanged.
 func (p *plan) schedule(s stage, changes []*admin.Change, run func(context.Context) error) {
 	if slices.ContainsFunc(changes, func(c *admin.Change) bool { return c.Action != admin.ActionUnchanged }) {
 		p.stages[s] = append(p.stages[s], step{run, slices.Clone(changes)})
 	}
 }
 
-// diffEntries lists the fields whose texts differ. A missing entry equals an empty one.
+// diffEntries lists the fields whose texts differ. A missing entry counts as empty.
 func diffEntries(from, to []model.Entry) (changes []admin.FieldChange) {
 	find := func(field string) *admin.FieldChange {
 		i := slices.IndexFunc(changes, func(c admin.FieldChange) bool { return c.Name == field })

@@ -29,7 +29,7 @@ func (p *plan) planAccess(ctx context.Context) error {
 	encoded := p.access.Encode()
 	p.checkAccess(hadAdministrator, len(encoded))
 	p.schedule(stageAccess, p.changes[first:], func(ctx context.Context) error {
-		planned, err := auth.Decode(encoded) // p.access has been pruned since
+		planned, err := auth.Decode(encoded) // Decode the earlier copy, because pruneAccess has modified p.access since.
 		if err != nil {
 			return err
 		}
@@ -50,7 +50,7 @@ func (p *plan) planAccess(ctx context.Context) error {
 	return nil
 }
 
-// checkAccess makes the checks of editAuth.
+// checkAccess runs the checks of editAuth on the planned state, and records a failure as a problem.
 func (p *plan) checkAccess(hadAdministrator bool, size int) {
 	if err := checkEdited(p.access, hadAdministrator, size); err != nil {
 		if errors.Is(err, admin.ErrConflict) {
@@ -89,7 +89,7 @@ func (p *plan) planRoles() {
 	}
 }
 
-// secretEntry describes a secret without revealing it.
+// secretEntry describes a secret without revealing the value.
 func secretEntry(field string, exists, isNew bool) model.Entry {
 	switch {
 	case !exists:
@@ -100,7 +100,7 @@ func secretEntry(field string, exists, isNew bool) model.Entry {
 	return textEntry(field, "(secret)")
 }
 
-// secretValue returns the value that a manifest gives to a secret.
+// secretValue returns the manifest's value for a secret, or current if the manifest says to keep the secret.
 func secretValue(field string, s admin.Secret, current string) (string, error) {
 	if !s.Keep {
 		return s.Value, nil
@@ -115,7 +115,7 @@ func errNothingToKeep(field string) error {
 	return fmt.Errorf("%s: no value is given, and the cluster has none to keep; supply it, or remove the field", field)
 }
 
-// userEntries describes u. Its passwords are new if they differ from those of previous, which may be nil.
+// userEntries describes u, and marks as new each password that differs in previous. previous may be nil.
 func userEntries(u, previous *auth.User) []model.Entry {
 	if u == nil {
 		return nil
@@ -129,7 +129,8 @@ func userEntries(u, previous *auth.User) []model.Entry {
 	}
 }
 
-// planUsers compares at most two passwords for each user that the cluster has, and stops when ctx is done.
+// planUsers plans the manifest's users. Comparing passwords is slow, so planUsers compares at most two per existing user, and
+// stops when ctx is done.
 func (p *plan) planUsers(ctx context.Context) error {
 	listed := nameSet{}
 	for i, wanted := range p.manifest.Users {
@@ -169,7 +170,7 @@ func (p *plan) planUsers(ctx context.Context) error {
 		if wanted.Name != p.caller.User {
 			continue
 		}
-		// The caller must be able to repeat the request, and to undo it.
+		// Do not lock the caller out, who must be able to repeat or undo the request.
 		if !slices.Contains(u.Roles, auth.Administrator.String()) {
 			p.check(at, fmt.Errorf("roles: you are %q, and would lose the role administrator; keep it, or apply as another user", wanted.Name))
 		}
@@ -212,7 +213,7 @@ func (p *plan) planRouters() {
 	}
 }
 
-// brokerEntries describes b. The secrets that differ from those of old are marked as new.
+// brokerEntries describes b, and marks as new each secret that differs in old.
 func brokerEntries(b, old *model.Broker) []model.Entry {
 	secret := func(field, value, oldValue string) model.Entry {
 		return secretEntry(field, value != "", value != oldValue)
@@ -254,7 +255,7 @@ func (p *plan) planBrokers() {
 			Certificate: secret("cert", wanted.Certificate, old.Certificate),
 			Key:         secret("key", wanted.Key, old.Key),
 		}
-		if hasSecrets { // otherwise the check may only repeat that one is missing
+		if hasSecrets { // Otherwise the check might report the missing secret a second time.
 			p.check(at, checkBrokerChange(wanted.Name, old, b, p.current.BrokerRules))
 		}
 		p.access.Brokers[wanted.Name] = b
@@ -288,11 +289,11 @@ func unlisted[Object, Entry any](table map[string]Object, list []Entry, name fun
 	return slices.Sorted(maps.Keys(rest))
 }
 
-// pruneAccess deletes the unlisted users, roles, issuers, grants and brokers. rules are the broker rules that the plan leaves.
+// pruneAccess deletes the unlisted users, roles, issuers, grants and brokers. rules are the broker rules after the plan has run.
 func (p *plan) pruneAccess(rules []model.BrokerRule) {
 	first := len(p.changes)
 	hadAdministrator := p.access.HasAdministrator()
-	// A manifest with only the policy also has the section users, but only for their caps.
+	// A policy-only manifest also has a users section, but only for the users' caps, so it must not prune any user.
 	if p.prunes(admin.SectionUsers) && len(p.manifest.Users) > 0 {
 		p.pruneUsers(rules)
 	}
@@ -311,7 +312,7 @@ func (p *plan) pruneAccess(rules []model.BrokerRule) {
 	})
 }
 
-// deleteAccess makes the deletions in s. Users must come before roles and issuers.
+// deleteAccess applies deletions to s. Users must come first in deletions, because a role or issuer in use cannot be deleted.
 func deleteAccess(s *auth.State, deletions []*admin.Change) error {
 	for _, c := range deletions {
 		switch c.Kind {
@@ -339,7 +340,7 @@ func deleteAccess(s *auth.State, deletions []*admin.Change) error {
 func (p *plan) pruneUsers(rules []model.BrokerRule) {
 	for _, name := range unlisted(p.access.Users, p.manifest.Users, func(u admin.ManifestUser) string { return u.Name }) {
 		if slices.ContainsFunc(p.manifest.Policy.Users, func(u model.UserRule) bool { return u.Name == name }) {
-			continue // the manifest lists it for its caps
+			continue // the manifest lists the user's caps
 		}
 		if name == p.caller.User {
 			p.warnf("the user %s is not listed, but is kept because it applies this manifest", name)

@@ -35,16 +35,15 @@ func queueKey(q *admin.ManifestQueue) backlogKey {
 	return backlogKey{model.QueueOwner, model.QueueName(amqp.CanonicalAddress(q.Address))}
 }
 
-// belongsToOneClient reports whether a subscription is bound to a client's ID or to its links, so that an operator could
-// not create it.
+// belongsToOneClient reports whether a subscription is tied to a client's ID or links. An operator cannot create such a
+// subscription.
 func belongsToOneClient(s *pb.SubscriptionInfo) bool {
-	// excluded is nonzero for a no-local subscription, which omits the messages that its own client publishes.
+	// excluded is nonzero for a no-local subscription, which omits the messages that the subscriber itself publishes.
 	excluded, _ := selector.CutExcluded(s.Selector)
 	return s.ContainerId != "" || s.LinkName != "" || s.Volatile || excluded != 0 || s.Claim != nil
 }
 
-// isConfigured reports whether a subscription or a queue is part of the cluster's manifest: an operator has created it,
-// or has set its limits.
+// isConfigured reports whether s is part of the cluster's manifest, because an operator has created s or has set limits on s.
 func isConfigured(s *pb.SubscriptionInfo) bool {
 	if s.State == meta.Removing.String() || s.QueueDisabled || belongsToOneClient(s) {
 		return false
@@ -66,20 +65,22 @@ func subscriptionEntries(address, selector string, shared bool, limits model.Lim
 		limitEntries(limits)...)
 }
 
-// backlogPlan plans the subscriptions and queues.
+// backlogPlan plans the subscriptions and queues. It tries each request on a meta.Draft, which applies meta's checks and the
+// users' caps without changing the cluster.
 type backlogPlan struct {
 	*plan
 	draft      *meta.Draft
-	keepsRules bool // the policy stays as it is
+	keepsRules bool // the manifest does not change the policy
 	existing   map[backlogKey]*pb.SubscriptionInfo
 	restorable map[backlogKey]*pb.SubscriptionInfo // the newest deleted subscription of each name
 	restored   map[uint64]bool                     // by ID
 	listed     map[backlogKey]bool
-	// claims holds the requests to the draft, by stage. They use up the users' caps, so they are made in that order.
+	// claims holds the deferred calls to draft, by stage. The calls use up the users' caps, so they must run in the same order as
+	// the real requests.
 	claims [numStages][]func()
 }
 
-// planBacklogs creates subscriptions and queues, and sets their limits. It updates the requested limits in p.subs.
+// planBacklogs plans the creation and the limits of subscriptions and queues. It updates the requested limits in p.subs.
 func (p *plan) planBacklogs() {
 	b := &backlogPlan{
 		plan: p, draft: meta.NewDraft(p.policy, p.subs), keepsRules: !p.changesPolicy(),
@@ -103,10 +104,10 @@ func (p *plan) planBacklogs() {
 	for i := range p.manifest.BrokerRules {
 		if feed := splitFeed(&p.manifest.BrokerRules[i]); feed != nil {
 			b.planSubscription(place{admin.SectionBrokerRules, i}, feed)
-			p.manifest.Subscriptions = append(p.manifest.Subscriptions, *feed) // so that it is not pruned
+			p.manifest.Subscriptions = append(p.manifest.Subscriptions, *feed) // so that the subscription is not pruned
 		}
 	}
-	// Pruning never deletes a queue, or what a client has created. It only takes the operator's limits off them.
+	// Pruning never deletes a queue, or a subscription that a client has created. Pruning only removes the operator's limits.
 	for _, s := range p.subs {
 		section := admin.SectionSubscriptions
 		if s.HasQueueName() {
@@ -124,8 +125,8 @@ func (p *plan) planBacklogs() {
 	p.mayPurge = purgeable(b.draft, staysDeleted)
 }
 
-// checkClaim records the draft's refusal of a request that counts against a user's caps. If the user's own clients have
-// used them up, only the request's step fails; stageConflict gives the reason.
+// checkClaim records err, the draft's answer to a request that counts against a user's caps. If the user's own clients have used
+// up the caps, the manifest stays valid and only the request's step fails. The comment on stageConflict explains why.
 func (b *backlogPlan) checkClaim(at place, user string, err error) {
 	refusal, _ := errors.AsType[*rpc.Error](err)
 	isOverCap := refusal != nil && amqp.Symbol(refusal.Condition) == amqp.ErrCondResourceLimitExceeded
@@ -140,7 +141,7 @@ func (b *backlogPlan) checkClaim(at place, user string, err error) {
 	}
 }
 
-// list notes that the manifest has a backlog, and reports whether this is its first entry.
+// list records that the manifest lists a backlog. For a duplicate entry, list records a problem and returns false.
 func (b *backlogPlan) list(at place, key backlogKey) bool {
 	if b.listed[key] {
 		return b.check(at, errListedTwice(key.name))
@@ -151,7 +152,7 @@ func (b *backlogPlan) list(at place, key backlogKey) bool {
 
 // checkCaps reports whether the policy allows a backlog's limits. existing is nil for a new backlog.
 func (b *backlogPlan) checkCaps(at place, existing *pb.SubscriptionInfo, limits model.Limits, refused []model.Adjustment) bool {
-	// A cap may have been lowered after the limits were set. An export of that state must still apply.
+	// A cap may have been lowered after the limits were set. A manifest exported from that state must still be accepted.
 	isInForce := existing != nil && b.keepsRules && limits == rpc.Limits(existing.OperatorLimits)
 	for _, adjustment := range refused {
 		if isInForce {
@@ -169,13 +170,14 @@ func (b *backlogPlan) planSubscription(at place, wanted *admin.CreateSubscriptio
 		return
 	}
 	s := b.existing[key]
-	// A subscription outlives its user, so only a new one needs the user.
+	// A subscription can outlive its user, so the user must exist only if the subscription is new.
 	create, err := b.a.checkCreation(b.caller, *wanted, func(name string) bool { return s != nil || b.userExists(name) })
 	isValid := b.check(at, err)
 	_, refused := b.policy.Resolve(model.CanonicalList(wanted.Address), wanted.Limits)
 	if !b.checkCaps(at, s, wanted.Limits, refused) || !isValid {
 		if s == nil {
-			// The plan will not run. This keeps a broker rule that the subscription feeds from reporting it as missing.
+			// The plan will not run. Add the subscription anyway, so that a broker rule fed by the subscription does not report a
+			// second problem.
 			b.added = append(b.added, &pb.SubscriptionInfo{Name: key.name, Owner: key.owner, Address: model.CanonicalList(wanted.Address)})
 		}
 		return
@@ -205,7 +207,8 @@ func (b *backlogPlan) planSubscription(at place, wanted *admin.CreateSubscriptio
 	}
 }
 
-// checkEdit returns why an existing subscription cannot become the wanted one, which has these operator's limits.
+// checkEdit returns an error if an existing subscription cannot be edited as the manifest asks. operator holds the manifest's
+// limits for the subscription.
 func (b *backlogPlan) checkEdit(e subscriptionEdit, operator model.Limits) error {
 	if belongsToOneClient(e.from) {
 		return fmt.Errorf("name: %q belongs to one client, or is not durable; choose another name", e.from.Name)
@@ -233,7 +236,8 @@ func (b *backlogPlan) checkInterimLimits(e subscriptionEdit, operator model.Limi
 	return nil
 }
 
-// scheduleEdit adds an edit to c, which has the change of the subscription's limits.
+// scheduleEdit schedules an edit, and adds the edited fields to c, which already describes the change of the subscription's
+// limits.
 func (b *backlogPlan) scheduleEdit(e subscriptionEdit, operator model.Limits, c *admin.Change) {
 	fields := e.changes()
 	if len(fields) == 0 {
@@ -253,7 +257,8 @@ func (b *backlogPlan) scheduleEdit(e subscriptionEdit, operator model.Limits, c 
 			return naming(e.from, err)
 		})
 	}
-	// Sharing cannot be undone, so it precedes the limits and the rest of the edit only if priority-delivery requires it.
+	// Sharing cannot be undone, so share the subscription ahead of the limits and the other edits only if priority-delivery
+	// requires that.
 	sharesEarly := e.to.Shared && !e.from.Shared && operator.PriorityDelivery == model.On
 	if sharesEarly {
 		schedule(stageHold, editTo(e.from, e.from.Address, e.from.Selector, true))
@@ -261,18 +266,18 @@ func (b *backlogPlan) scheduleEdit(e subscriptionEdit, operator model.Limits, c 
 	if hasMore := len(fields) > 1; hasMore || !sharesEarly {
 		schedule(stageEdit, e)
 	}
-	// The broker rules are planned against the result.
+	// The broker rules must be planned against the edited subscription.
 	e.from.Address = e.to.Address
 	e.from.Selector = e.to.Selector
 	e.from.Shared = e.to.Shared
 }
 
-// isDefinedAs reports whether s is the wanted subscription, apart from its limits.
+// isDefinedAs reports whether s matches the wanted subscription, ignoring limits.
 func isDefinedAs(s *pb.SubscriptionInfo, wanted *pb.CreateSubscriptionRequest) bool {
 	return !belongsToOneClient(s) && s.Address == wanted.Address && s.Selector == wanted.Selector && s.Shared == wanted.Shared
 }
 
-// claimingStage returns the stage of a request that takes more of its user's max-bytes.
+// claimingStage returns the stage for a request that uses more of the user's max-bytes cap.
 func claimingStage(operator model.Limits) stage {
 	if operator.MaxBytes != 0 {
 		return stageClaim
@@ -297,7 +302,8 @@ func (b *backlogPlan) createSubscription(at place, create *pb.CreateSubscription
 	switch old := b.restorable[keyOf(added)]; {
 	case old == nil:
 	case isDefinedAs(old, create) && rpc.Limits(old.OperatorLimits) == operator:
-		// Applying the file again is the natural way to undo a deletion. A new subscription would strand the backlog.
+		// Undelete the subscription, because applying the manifest again is the natural way to undo a deletion. A new
+		// subscription would leave the old backlog behind.
 		request = &pb.UndeleteRequest{Ref: byID(old.Id)}
 		b.restored[old.Id] = true
 		b.warnf("%s was deleted, and is restored with its backlog; for an empty one, use `posthouse subscription purge`", old.Name)
@@ -320,7 +326,7 @@ func (p *plan) recordBacklog(s *pb.SubscriptionInfo, from, to []model.Entry) *ad
 	return c
 }
 
-// naming adds the name of a backlog to meta's refusal of a step.
+// naming prefixes meta's refusal of a step with the name of s. Other errors are returned unchanged.
 func naming(s *pb.SubscriptionInfo, err error) error {
 	if refusal, ok := errors.AsType[*rpc.Error](err); ok {
 		return rpc.Errorf(refusal.Condition, "%s: %s", s.Name, refusal.Description)
@@ -356,9 +362,14 @@ func (b *backlogPlan) setLimits(at place, s *pb.SubscriptionInfo, operator model
 	return c
 }
 
-// limitsToHold returns those of the current limits that must be fixed before the policy changes. interim are the limits
-// under the new policy, and final those after the manifest's limits are set too. Setting these first is no alternative,
-// because the old policy may cap them, or have lower defaults.
+// limitsToHold returns the current limits that must be pinned before the policy changes, because the backlog would otherwise pass
+// through stricter limits and drop messages. interim holds the limits under the new policy alone, and final the limits after the
+// manifest's limits are set too.
+//
+// For example, if max-messages is 1,000 in current, 100 in interim and 2,000 in final, then max-messages is pinned at 1,000.
+//
+// The alternative of setting the manifest's limits before the policy would not work, because the old policy may cap these limits
+// or have lower defaults.
 func limitsToHold(current, interim, final model.Limits) (held model.Limits) {
 	for _, f := range model.LimitFields() {
 		if value := *f.At(&interim); f.IsStricter(value, *f.At(&current)) && f.IsStricter(value, *f.At(&final)) {
@@ -389,7 +400,7 @@ func (b *backlogPlan) planQueue(at place, wanted *admin.ManifestQueue) {
 	}
 	operator := lastingLimits(b.policy, address, wanted.Limits)
 	if s != nil {
-		// An export must apply without a change. It lists only the queues that have an operator's limits.
+		// Applying an exported manifest must change nothing. An export lists only the queues that have an operator's limits.
 		if before := rpc.Limits(s.OperatorLimits); before == wanted.Limits && isConfigured(s) {
 			operator = before
 		}
@@ -423,8 +434,8 @@ func (b *backlogPlan) warnOfDurablePattern(address string) {
 	}
 }
 
-// pruneBacklogs deletes the unlisted subscriptions that an operator has created. rules are the broker rules that the
-// plan leaves.
+// pruneBacklogs deletes the unlisted subscriptions that an operator has created. rules are the broker rules after the plan has
+// run.
 func (p *plan) pruneBacklogs(rules []model.BrokerRule) {
 	if !p.prunes(admin.SectionSubscriptions) {
 		return

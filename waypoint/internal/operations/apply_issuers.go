@@ -38,7 +38,7 @@ func (p *plan) planIssuers() {
 		} else {
 			old = &auth.Issuer{}
 		}
-		// An invalid issuer is added too, so that the logins that name it report no further problem.
+		// Add the issuer even if invalid, so that the logins that refer to the issuer report no further problems.
 		issuer := &auth.Issuer{URL: wanted.URL, Audience: wanted.Audience}
 		p.access.Issuers[wanted.Name] = issuer
 		p.check(at, completeIssuer(issuer, wanted, old))
@@ -62,7 +62,7 @@ func (p *plan) planIssuers() {
 	}
 }
 
-// losesSecret reports whether old has a secret that i lacks. An export cannot bring it back.
+// losesSecret reports whether old has a secret that i lacks. An exported manifest has no secrets, and so cannot undo the loss.
 func losesSecret(old, i *auth.Issuer) bool {
 	losesCA := old.CA != "" && i.CA == ""
 	losesKeys := old.StaticKeys && !i.StaticKeys
@@ -70,7 +70,7 @@ func losesSecret(old, i *auth.Issuer) bool {
 	return losesCA || losesKeys || losesConsoleSecret
 }
 
-// completeIssuer sets the optional fields of i, which replaces old, and validates it.
+// completeIssuer sets the optional fields of i, which replaces old, and validates i.
 func completeIssuer(i *auth.Issuer, wanted admin.ManifestIssuer, old *auth.Issuer) (err error) {
 	if i.CA, err = secretValue("ca", wanted.CA, old.CA); err != nil {
 		return err
@@ -102,7 +102,7 @@ func setKeys(i *auth.Issuer, keys admin.Secret, old *auth.Issuer) (err error) {
 			return fmt.Errorf("keys: %w", err)
 		}
 	case i.URL == old.URL:
-		// It is the same provider, so logins continue even if it is down now.
+		// The provider is the same. Keep the fetched keys, so that logins continue even if the provider is down.
 		i.Keys = old.Keys
 		i.AuthorizationEndpoint = old.AuthorizationEndpoint
 		i.TokenEndpoint = old.TokenEndpoint
@@ -127,7 +127,7 @@ func setConsole(i *auth.Issuer, wanted admin.ManifestIssuer, old *auth.Issuer) e
 
 func consoleOf(i *auth.Issuer) *auth.ConsoleClient { return cmp.Or(i.Console, &auth.ConsoleClient{}) }
 
-// issuerEntries describes i, without what is fetched. The secrets that differ from those of old are marked as new.
+// issuerEntries describes i, without the data fetched from the provider, and marks as new each secret that differs in old.
 func issuerEntries(i, old *auth.Issuer) []model.Entry {
 	m := exportIssuer("", i)
 	return []model.Entry{
@@ -153,7 +153,7 @@ func exportIssuer(name string, i *auth.Issuer) admin.ManifestIssuer {
 	return m
 }
 
-// setLogins replaces a user's logins, and reports whether it loses any.
+// setLogins replaces a user's logins, and reports whether any login was removed.
 func (p *plan) setLogins(at place, u *auth.User, logins []admin.Login) (losesLogin bool) {
 	old := u.Logins
 	u.Logins = nil
@@ -186,7 +186,8 @@ func (p *plan) pruneIssuers() {
 	}
 }
 
-// checkIssuerUnused keeps a login from outliving its issuer. A later issuer of the same name would inherit it.
+// checkIssuerUnused returns an error if a login refers to the issuer. A login must not outlive its issuer, because a later issuer
+// of the same name would inherit the login.
 func checkIssuerUnused(s *auth.State, issuer string) error {
 	for _, name := range slices.Sorted(maps.Keys(s.Users)) {
 		if slices.ContainsFunc(s.Users[name].Logins, func(b auth.Binding) bool { return b.Issuer == issuer }) {
@@ -197,8 +198,8 @@ func checkIssuerUnused(s *auth.State, issuer string) error {
 	return nil
 }
 
-// fetchWarnings waits briefly for the keys of the manifest's issuers, and describes those that have not arrived. That is
-// no error, because an issuer that is down must not block a manifest.
+// fetchWarnings waits up to firstFetchWait for the keys of the manifest's issuers, and returns a warning for each issuer whose
+// keys were not fetched. Missing keys are not an error, because an issuer that is down must not block a manifest.
 func (p *plan) fetchWarnings(ctx context.Context) (warnings []string) {
 	ctx, cancel := context.WithTimeout(ctx, firstFetchWait)
 	defer cancel()

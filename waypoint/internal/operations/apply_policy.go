@@ -18,7 +18,7 @@ import (
 // maxConflicts bounds the conflicts between patterns that a plan reports.
 const maxConflicts = 20
 
-// planPolicy replaces the parts of the policy that the manifest has, and has meta check the result.
+// planPolicy replaces the parts of the policy that the manifest contains, and asks meta to validate the result.
 func (p *plan) planPolicy(ctx context.Context) error {
 	first := len(p.changes)
 	wanted := &p.manifest.Policy
@@ -61,8 +61,8 @@ func (p *plan) planPolicy(ctx context.Context) error {
 	return nil
 }
 
-// confirmLostDeadLetters gives one of the policy's changes a loss, if a backlog would no longer have a dead-letter queue.
-// The rules are replaced as a whole, so a manifest that omits one can do that by mistake.
+// confirmLostDeadLetters sets Loss on the first actual change in changes if a backlog would lose its dead-letter queue. That can
+// happen by mistake when a manifest omits a rule, because the rules are replaced as a whole.
 func (p *plan) confirmLostDeadLetters(changes []*admin.Change) {
 	before := p.current.Policy
 	before.Prepare()
@@ -89,7 +89,8 @@ func (p *plan) confirmLostDeadLetters(changes []*admin.Change) {
 	changes[i].Loss = fmt.Sprintf("drops the messages of %s that would have gone to a dead-letter queue", subject)
 }
 
-// isPolicyAtFault reports whether meta has refused a policy for its content, and not for its version or for a stopped shard.
+// isPolicyAtFault reports whether meta has refused a policy because of the content, rather than a version conflict or a stopped
+// shard.
 func isPolicyAtFault(err error) bool {
 	refusal, refused := errors.AsType[*rpc.Error](err)
 	return refused && !refusal.IsStopped() && !isRefusal(err, admin.ErrConflict)
@@ -97,7 +98,7 @@ func isPolicyAtFault(err error) bool {
 
 func (p *plan) changesPolicy() bool { return len(model.Diff(&p.current.Policy, p.policy)) > 0 }
 
-// ruleEntries returns a rule's fields without its pattern. The result is not nil.
+// ruleEntries returns a rule's fields, except the pattern. The result is not nil.
 func ruleEntries(r *model.Rule) []model.Entry {
 	return slices.DeleteFunc(append([]model.Entry{}, r.Entries()...), func(e model.Entry) bool { return e.Field == "pattern" })
 }
@@ -105,7 +106,8 @@ func ruleEntries(r *model.Rule) []model.Entry {
 // capsEntries returns the caps that are set. The result is not nil.
 func capsEntries(c *model.UserCaps) []model.Entry { return append([]model.Entry{}, c.Entries()...) }
 
-// planAddressRules replaces all address rules, also without pruning. They depend on each other, so they are one object.
+// planAddressRules replaces all address rules, even without pruning. The rules depend on each other, and so count as a single
+// object.
 func (p *plan) planAddressRules() {
 	before := map[string][]model.Entry{}
 	for _, rule := range p.current.Rules {
@@ -124,7 +126,7 @@ func (p *plan) planAddressRules() {
 	}
 }
 
-// checkAddressRules finds the problems of single rules and of pairs. Meta would report only the first.
+// checkAddressRules records the problems of each rule and the conflicts between rules. Meta would report only the first problem.
 func (p *plan) checkAddressRules() (ok bool) {
 	for i, rule := range p.manifest.Policy.Rules {
 		p.check(place{admin.SectionPolicies, i}, (&model.Policy{Rules: []model.Rule{rule}}).Validate())
@@ -136,7 +138,7 @@ func (p *plan) checkAddressRules() (ok bool) {
 	return !slices.ContainsFunc(p.result.Problems, func(problem admin.Problem) bool { return problem.Section == admin.SectionPolicies })
 }
 
-// planCaps sets the caps of the listed users. Those of the others stay, unless they are pruned.
+// planCaps sets the caps of the listed users. Other users keep their caps, unless the request prunes.
 func (p *plan) planCaps() {
 	before := map[string][]model.Entry{}
 	for _, user := range p.current.Users {
@@ -153,7 +155,8 @@ func (p *plan) planCaps() {
 		switch {
 		case withCaps[user.Name]:
 		case isListed && user.UserCaps == (model.UserCaps{}):
-			// A file cannot tell an entry without caps from none, and they have the same effect.
+			// Keep the empty entry. A manifest cannot distinguish an entry without caps from no entry, and the effect is the
+			// same.
 			p.policy.Users = append(p.policy.Users, user)
 		case isListed || p.req.Prune:
 			p.record("caps", user.Name, before[user.Name], nil)
@@ -174,7 +177,7 @@ func brokerRuleEntries(r *model.BrokerRule) []model.Entry {
 	}, limitEntries(r.Limits)...)
 }
 
-// describesRule reports whether wanted, with its defaults, is the existing rule. It ignores Disabled.
+// describesRule reports whether wanted equals the existing rule once the defaults are filled in. Disabled is ignored.
 func describesRule(wanted, existing model.BrokerRule, broker *model.Broker) bool {
 	wanted.Address = model.CanonicalList(wanted.Address)
 	if wanted.Subscription != "" {
@@ -186,7 +189,8 @@ func describesRule(wanted, existing model.BrokerRule, broker *model.Broker) bool
 	return slices.Equal(brokerRuleEntries(&wanted), brokerRuleEntries(&existing))
 }
 
-// planBrokerRules returns the rules that the cluster has after the plan.
+// planBrokerRules plans the manifest's broker rules, and returns all broker rules that the cluster will have after the plan has
+// run.
 func (p *plan) planBrokerRules() []model.BrokerRule {
 	first := len(p.changes)
 	current := p.current.BrokerRules
@@ -194,8 +198,8 @@ func (p *plan) planBrokerRules() []model.BrokerRule {
 		p.check(wholeSection(admin.SectionBrokerRules), fmt.Errorf("at most %d broker rules are allowed", model.MaxBrokerRules))
 		return current
 	}
-	// A listed rule is checked against the address rules alone. Otherwise the rule that it replaces, which may have made
-	// the address balanced, would hide a conflict.
+	// Check each listed rule against the address rules alone. Otherwise the broker rule being replaced, which may have made the
+	// address balanced, would hide a conflict.
 	addressRules := *p.policy
 	addressRules.BrokerRules = nil
 	addressRules.Prepare()
@@ -236,7 +240,8 @@ func (p *plan) planBrokerRules() []model.BrokerRule {
 			c.Loss = fmt.Sprintf("lowers the limits that the broker rule %s requests for its backlog (%s)", rule.Name, lowered)
 		}
 		if old.Disabled && !rule.Disabled {
-			// A restore disables the rules, so that a trial copy does not take the original cluster's messages.
+			// Restoring a backup disables the rules, so that a test copy of a cluster does not consume the original cluster's
+			// messages.
 			c.Loss = fmt.Sprintf("enables the disabled broker rule %s; a restored copy of a cluster must not do that", rule.Name)
 		}
 	}
@@ -257,16 +262,16 @@ func (p *plan) planBrokerRules() []model.BrokerRule {
 	return rules
 }
 
-// scheduleBrokerRules checks the rules against each other, and adds the step that puts them in force.
+// scheduleBrokerRules checks the rules against each other, and adds the step that commits the rules.
 func (p *plan) scheduleBrokerRules(rules []model.BrokerRule, changes []*admin.Change) {
 	next := *p.policy
 	next.BrokerRules = rules
 	next.Prepare()
-	if len(changes) > 0 && meta.CheckPolicy(p.policy) == nil { // otherwise planPolicy has reported it
+	if len(changes) > 0 && meta.CheckPolicy(p.policy) == nil { // otherwise planPolicy has reported the error
 		p.check(wholeSection(admin.SectionBrokerRules), meta.CheckPolicy(&next))
 	}
 	if len(changes) > 0 && len(p.result.Problems) == 0 {
-		// Meta checks the same, but only after the earlier stages have been applied.
+		// Meta makes the same check, but only after the earlier stages have been applied.
 		for _, s := range p.subs {
 			if s.Bound && s.State != meta.Removing.String() {
 				p.check(wholeSection(admin.SectionBrokerRules), meta.CheckBoundQueue(&next, s.Name, s.Address))

@@ -27,7 +27,8 @@ func readAuth(ctx context.Context, leaders rpc.Caller) (*auth.State, error) {
 	return auth.Decode(resp.State)
 }
 
-// editAuth applies edit to the next version of the state and commits it. It starts over if another edit wins the race.
+// editAuth reads the state, applies edit, and commits the result as the next version. If a concurrent edit commits first,
+// editAuth starts over, so edit may run more than once.
 func editAuth(ctx context.Context, leaders rpc.Caller, edit func(*auth.State) error) error {
 	for {
 		s, err := readAuth(ctx, leaders)
@@ -54,7 +55,7 @@ func editAuth(ctx context.Context, leaders rpc.Caller, edit func(*auth.State) er
 	}
 }
 
-// checkEdited returns why an edited state, whose encoding has the given size, cannot be committed.
+// checkEdited returns an error if an edited state cannot be committed. size is the length of the encoded state, in bytes.
 func checkEdited(s *auth.State, hadAdministrator bool, size int) error {
 	switch {
 	case hadAdministrator && !s.HasAdministrator():
@@ -66,8 +67,8 @@ func checkEdited(s *auth.State, hadAdministrator bool, size int) error {
 	return nil
 }
 
-// CreateFirstAdmin makes the named user an administrator unless the cluster has one. It waits for the cluster until ctx
-// is done, and logs a failure.
+// CreateFirstAdmin makes the named user an administrator, unless the cluster already has an administrator. It waits for the
+// cluster until ctx is done, and logs a failure.
 func CreateFirstAdmin(ctx context.Context, cfg Config, name string, password *auth.Verifier) {
 	errExists := errors.New("the cluster has an administrator")
 	err := editAuth(ctx, cfg.Leaders, func(s *auth.State) error {
@@ -87,7 +88,7 @@ func CreateFirstAdmin(ctx context.Context, cfg Config, name string, password *au
 	}
 }
 
-// listAuth returns the view of each entry in one table of the state, by name.
+// listAuth returns the view of each entry in one table of the state, sorted by name.
 func listAuth[Entry, View any](ctx context.Context, a *Admin, table func(*auth.State) map[string]Entry,
 	view func(string, Entry) View) (list []View, err error) {
 	defer a.translate(ctx, &err)
@@ -129,7 +130,8 @@ func changeAuthOrCheck[View any](ctx context.Context, a *Admin, dryRun bool, edi
 	return view, cmp.Or(err, checkEdited(s, hadAdministrator, len(s.Encode())))
 }
 
-// errMissing and errTaken are for an entry of the given kind, which is also the name of its CLI command.
+// errMissing and errTaken return the errors for a missing and a duplicate entry. kind is also the name of the CLI command for
+// such entries.
 func errMissing(kind, name string) error {
 	return admin.Errorf(admin.ErrNotFound, "%s %.200q not found; see `posthouse %s ls`", kind, name, kind)
 }
@@ -138,7 +140,7 @@ func errTaken(kind, name string) error {
 	return admin.Errorf(admin.ErrConflict, "%s %q already exists; `posthouse %s set` changes it", kind, name, kind)
 }
 
-// assign sets *to if the request has a value for it.
+// assign copies *value to *to, unless value is nil because the request omits the field.
 func assign[T any](to, value *T) {
 	if value != nil {
 		*to = *value
@@ -194,7 +196,6 @@ func (a *Admin) UpdateUser(ctx context.Context, req admin.UpdateUserRequest) (ad
 	return changeAuthOrCheck(ctx, a, req.DryRun, func(s *auth.State) (admin.User, error) { return updateUser(s, req.Name, req) })
 }
 
-// updateUser changes a user in s.
 func updateUser(s *auth.State, name string, change admin.UpdateUserRequest) (admin.User, error) {
 	u := s.Users[name]
 	if u == nil {

@@ -26,16 +26,17 @@ import (
 )
 
 const (
-	// cutTimeout bounds the attempts at a consistent cut. It is below the idle limit of the exports that are taken first.
+	// cutTimeout bounds the attempts to export all groups at a consistent point (the cut). The timeout is below an export's idle
+	// limit, so that the first exports stay open.
 	cutTimeout = 20 * time.Second
-	// backupRate is the most bytes per second that a backup reads, before compression. It equals that of a snapshot
-	// transfer.
+	// backupRate limits how fast a backup reads, in bytes per second before compression. Snapshot transfers have the same limit.
 	backupRate = 64 << 20
-	// keepAliveInterval is how often a backup that makes progress renews the exports that it has not sent yet.
+	// keepAliveInterval is how often a backup that makes progress renews the exports that are still unsent.
 	keepAliveInterval = time.Second
 )
 
-// Backups is a member's state across its backups. It runs one at a time, which bounds their memory to a few chunks.
+// Backups is the state that all backups of a member share. A member runs one backup at a time, which bounds the memory for
+// backups to a few chunks.
 type Backups struct {
 	running     atomic.Bool
 	lastSuccess prometheus.Gauge
@@ -56,18 +57,18 @@ func NewBackups(reg prometheus.Registerer) (*Backups, error) {
 	return b, errors.Join(reg.Register(b.lastSuccess), reg.Register(b.failures))
 }
 
-// Backup is a snapshot of the whole cluster at one instant. It pins disk space, so the caller must call Send promptly.
+// Backup is a snapshot of the whole cluster at one instant. The snapshot pins disk space, so the caller must call Send promptly.
 type Backup struct {
 	Header backup.Header
 
 	member  *Member
 	log     *slog.Logger
-	exports map[uint32]raft.Export // those that have not been sent completely
+	exports map[uint32]raft.Export // by group; removed once completely sent
 	renewed time.Time              // see keepAliveInterval
 }
 
-// Backup takes a snapshot of all groups that holds everything accepted before the call. version is recorded in its
-// header. It needs a quorum in every group.
+// Backup takes a snapshot of all groups, which contains everything accepted before the call. Every group must have a quorum.
+// version is recorded in the backup's header.
 func (a *Admin) Backup(ctx context.Context, version string) (*Backup, error) {
 	m := a.cfg.Member
 	if m == nil {
@@ -115,7 +116,7 @@ func (a *Admin) notMemberError(ctx context.Context) error {
 	return invalidf("node %s stores no replicas; take the backup from a member of the cluster%s", a.cfg.Node, hint)
 }
 
-// describe completes the header. It runs after the cut, so the feature level covers everything in the exports.
+// describe completes the header. It must run after the cut, so that the feature level covers everything in the exports.
 func (b *Backup) describe(guard *auth.Guard) {
 	h := &b.Header
 	roster, _ := b.member.Raft.Roster()
@@ -134,7 +135,7 @@ func (b *Backup) describe(guard *auth.Guard) {
 	}
 }
 
-// shardSummary is a shard's part of the counts in a backup's header. It travels between members, as JSON.
+// shardSummary is a shard's part of the counts in a backup's header. Members exchange the summary as JSON.
 type shardSummary struct {
 	Subscriptions          int
 	Messages, MessageBytes uint64
@@ -152,10 +153,10 @@ func SummarizeShard(m *shard.Machine) []byte {
 	return summary
 }
 
-// Send writes the backup to out and releases the snapshot. It must be called exactly once, and the caller must bound how
-// long a write blocks. If it fails, it tries to end the stream with the reason.
+// Send writes the backup to out and releases the snapshot. The caller must call Send exactly once, and must bound how long a
+// write to out blocks. On failure, Send tries to write the reason at the end of the stream.
 //
-// A damaged payload ends the process, as on any other read.
+// A damaged payload terminates the process, as on any other read.
 func (b *Backup) Send(ctx context.Context, out io.Writer) (err error) {
 	defer func() { b.end(err) }()
 	w, err := backup.NewWriter(out, b.Header)
@@ -197,8 +198,8 @@ func (b *Backup) sendGroup(ctx context.Context, w *backup.Writer, limiter *rate.
 	return export.Close() // frees this group's space early
 }
 
-// keepAlive keeps the exports of the later groups from being closed for being idle. It runs only between chunks, so a
-// client that stops reading does not pin the members' disk space.
+// keepAlive renews the unsent exports, which would otherwise be closed as idle. It runs only between chunks, so a client that
+// stops reading does not pin the members' disk space.
 func (b *Backup) keepAlive() error {
 	if time.Since(b.renewed) < keepAliveInterval {
 		return nil

@@ -17,8 +17,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// Brokers are stored with the users, because only members may know their credentials. Their rules are stored in the policy,
-// because they change how every router treats an address.
+// Brokers are stored with the users, because only members may know a broker's credentials. Broker rules are stored in the policy,
+// because a rule changes how every router treats an address.
 
 func brokerView(name string, b *model.Broker) admin.Broker {
 	return admin.Broker{
@@ -26,7 +26,8 @@ func brokerView(name string, b *model.Broker) admin.Broker {
 	}
 }
 
-// KnownBrokers returns the brokers and rules that a member knows, without their bridges. It asks no other node.
+// KnownBrokers returns the brokers and rules that this member knows, without the state of the bridges. No other node is
+// contacted.
 func KnownBrokers(guard *auth.Guard, rules BrokerRules) admin.BrokerList {
 	list := admin.BrokerList{Brokers: []admin.Broker{}, Rules: []admin.BrokerRuleStatus{}}
 	brokers := cmp.Or(guard.State(), auth.NewState()).Brokers
@@ -44,7 +45,7 @@ func (a *Admin) newBroker() *model.Broker {
 	return &model.Broker{ID: rand.Text()[:16], Site: defaultSite(a.cfg.Guard.Members().Names)}
 }
 
-// checkBrokerChange reports why a broker cannot change from old to b. One of the rules could lose its backlog by that.
+// checkBrokerChange returns an error if b is invalid, or if a rule could lose its backlog when the broker changes from old to b.
 func checkBrokerChange(name string, old, b *model.Broker, rules []model.BrokerRule) error {
 	if err := checkSiteChange(rules, name, old, b.Site); err != nil {
 		return err
@@ -55,8 +56,8 @@ func checkBrokerChange(name string, old, b *model.Broker, rules []model.BrokerRu
 	return checkLoginChange(rules, name, loginOf(old), loginOf(b))
 }
 
-// editBrokerRules applies edit to the policy, commits it unless dryRun is set, and returns edit's result. It starts over if
-// another change wins the race.
+// editBrokerRules applies edit to the policy, commits the policy unless dryRun is set, and returns edit's result. If a concurrent
+// change commits first, editBrokerRules starts over.
 func editBrokerRules[T any](ctx context.Context, a *Admin, dryRun bool, edit func(*model.Policy) (T, error)) (result T, err error) {
 	defer a.translate(ctx, &err)
 	for {
@@ -88,7 +89,9 @@ func (a *Admin) UpdateBrokerRule(ctx context.Context, req admin.UpdateBrokerRule
 		p.BrokerRules[i].Disabled = *req.Disabled
 		change = admin.BrokerRuleChange{BrokerRule: p.BrokerRules[i], DryRun: req.DryRun}
 		if !takesMessages(&change.BrokerRule) {
-			return change, nil // it has no risks, so stopping a rule does not wait for the list
+			// A disabled or outbound rule puts no backlog at risk. Returning here means that disabling a rule never waits for
+			// listAll.
+			return change, nil
 		}
 		subs, err := a.listAll(ctx, &pb.ListSubscriptionsRequest{AnyOwner: true})
 		addRisks(p, subs, &change)
@@ -105,8 +108,8 @@ func findBrokerRule(p *model.Policy, name string) (int, error) {
 	return i, nil
 }
 
-// completeBrokerRule fills in a new rule's defaults and its source, and checks it against the brokers in state and
-// against the subscriptions.
+// completeBrokerRule fills in a new rule's defaults and source, and checks the rule against the brokers in state and against
+// subs.
 func completeBrokerRule(p *model.Policy, state *auth.State, subs []*pb.SubscriptionInfo, rule model.BrokerRule) (model.BrokerRule, error) {
 	if err := amqp.CheckPlainAddress(rule.Address); err != nil {
 		return rule, invalidf("address: %v", err)
@@ -132,13 +135,14 @@ func completeBrokerRule(p *model.Policy, state *auth.State, subs []*pb.Subscript
 	if err := rule.Check(); err != nil {
 		return rule, invalidf("%v", err)
 	}
-	// An in rule, or one that a subscription feeds, is not direct and leaves the distribution unchanged.
-	// An anycast address already gives each message to one consumer.
+	// An in rule, or a rule fed by a subscription, is not direct and leaves the distribution unchanged. An anycast address
+	// already gives each message to one consumer.
 	if !rule.Direct() || p.For(rule.Address).Distribution.Anycast() {
 		return rule, nil
 	}
 
-	// The rule makes its address balanced, unless a queue feeds it. No queue or subscription may lose its messages by that.
+	// The rule makes the address balanced, unless a queue feeds the rule. That change must not take messages away from a queue or
+	// a subscription.
 	queue := p.For(rule.Address).IsQueue()
 	var subscriber *pb.SubscriptionInfo
 	for _, s := range subs {
@@ -172,7 +176,7 @@ func completeBrokerRule(p *model.Policy, state *auth.State, subs []*pb.Subscript
 type backlog struct {
 	name, owner string
 	limits      model.Limits // as enforced
-	address     string       // or its pattern
+	address     string       // an address or a pattern
 }
 
 // takesMessages reports whether a rule moves a broker's backlog into Posthouse.
@@ -185,22 +189,23 @@ func backlogsOf(p *model.Policy, subs []*pb.SubscriptionInfo, rule *model.Broker
 		if s.State != meta.Removing.String() && rule.Fills(s.Address) && !model.IsReaderName(s.Name) {
 			sendsBack := func(other model.BrokerRule) bool { return other.IsFedBy(s.Owner, s.Name) && other.Reverses(rule) }
 			if rule.Forward && slices.ContainsFunc(p.BrokerRules, sendsBack) {
-				continue // it skips the rule's messages
+				continue // this subscription skips the messages that the rule brings in
 			}
 			hasQueue = hasQueue || s.Queue
 			all = append(all, backlog{s.Name, s.Owner, rpc.Limits(s.Limits).Enforced(), s.Address})
 		}
 	}
-	if !hasQueue && !model.IsPattern(rule.Address) && p.For(rule.Address).IsQueue() { // the rule's first message creates it
+	if !hasQueue && !model.IsPattern(rule.Address) && p.For(rule.Address).IsQueue() { // the rule's first message creates the queue
 		all = append(all, backlog{rule.Address, model.QueueOwner, meta.ResolveQueue(p, rule.Address).Enforced(), rule.Address})
 	}
 	return all
 }
 
-// backlogsAtRisk selects those of a rule's backlogs that it can make drop messages. A rule waits while all of them are
-// full (leader/ingest/broker.go), so one that has a single backlog drops nothing.
+// backlogsAtRisk returns the backlogs in all that a rule can cause to drop messages. A rule is throttled only while all its
+// backlogs are full (leader/ingest/broker.go). So a full backlog is at risk only if another backlog gets the same messages, and a
+// rule with a single backlog drops nothing.
 func backlogsAtRisk(all []backlog) (atRisk []admin.BacklogAtRisk) {
-	// Only the backlogs of a forwarding rule can have no address in common.
+	// Compare the addresses, because a forwarding rule, unlike other rules, can fill backlogs that have no address in common.
 	perAddress := map[string]int{}
 	var patterns []string
 	for _, b := range all {
@@ -224,7 +229,8 @@ func backlogsAtRisk(all []backlog) (atRisk []admin.BacklogAtRisk) {
 	return atRisk
 }
 
-// addRisks fills in how the rule of a change can lose messages, and whether it finds only a history.
+// addRisks sets change.MayDrop to the backlogs that the rule puts at risk. If only a history would store the rule's messages,
+// addRisks sets change.OnlyHistory.
 func addRisks(p *model.Policy, subs []*pb.SubscriptionInfo, change *admin.BrokerRuleChange) {
 	if !takesMessages(&change.BrokerRule) {
 		return
@@ -241,8 +247,7 @@ func addRisks(p *model.Policy, subs []*pb.SubscriptionInfo, change *admin.Broker
 	}
 }
 
-// rulesPutAtRiskBy lists the rules that could make a backlog drop messages after one is added at an address or a
-// pattern.
+// rulesPutAtRiskBy lists the rules that could make a backlog drop messages once added exists at address, which may be a pattern.
 func (a *Admin) rulesPutAtRiskBy(ctx context.Context, p *model.Policy, address string, added backlog) ([]admin.BrokerRuleChange, error) {
 	changes := []admin.BrokerRuleChange{}
 	added.address = address
@@ -256,7 +261,7 @@ func (a *Admin) rulesPutAtRiskBy(ctx context.Context, p *model.Policy, address s
 		}
 		all := backlogsOf(p, subs, &rule)
 		exists := slices.ContainsFunc(all, func(b backlog) bool { return b.name == added.name && b.owner == added.owner })
-		// The new backlog makes no difference to those that have no address in common with it.
+		// The new backlog affects only the backlogs whose addresses overlap address.
 		all = slices.DeleteFunc(all, func(b backlog) bool { return !model.Overlap(b.address, address) })
 		if atRisk := backlogsAtRisk(append(all, added)); !exists && len(atRisk) > 0 {
 			changes = append(changes, admin.BrokerRuleChange{BrokerRule: rule, DryRun: true, MayDrop: atRisk})
@@ -265,11 +270,11 @@ func (a *Admin) rulesPutAtRiskBy(ctx context.Context, p *model.Policy, address s
 	return changes, nil
 }
 
-// brokerProblems are the rules that do not move messages.
+// brokerProblems holds the broker rules that currently do not move messages.
 type brokerProblems []admin.BrokerRuleStatus
 
-// brokerProblems asks the nodes for the state of the rules, unless no rule is relevant. The result is empty at a node that is
-// not a member.
+// brokerProblems asks the nodes for the state of the rules, and returns the rules that have a problem. The result is empty if no
+// rule is relevant, or if this node is not a member.
 func (a *Admin) brokerProblems(ctx context.Context, relevant func(*model.BrokerRule) bool) brokerProblems {
 	found := false
 	if a.cfg.BrokerRules != nil {
@@ -278,20 +283,20 @@ func (a *Admin) brokerProblems(ctx context.Context, relevant func(*model.BrokerR
 	if !found {
 		return nil
 	}
-	list, _ := a.nodes.Brokers(ctx) // the caller's result is still useful without them
+	list, _ := a.nodes.Brokers(ctx) // the caller's result is still useful after an error
 	return slices.DeleteFunc(list.Rules, func(r admin.BrokerRuleStatus) bool { return r.Problem() == "" })
 }
 
 // usesBacklog reports whether a rule can be the reason why a subscription is blocked.
 func usesBacklog(rule *model.BrokerRule) bool { return rule.Stored() || rule.Mode == model.BrokerIn }
 
-// blocksDelivery reports whether a rule that does not move messages is a reason why s delivers none.
+// blocksDelivery reports whether a problem with rule would explain why s delivers no messages.
 func blocksDelivery(rule *model.BrokerRule, s *admin.Subscription) bool {
 	return rule.IsFedBy(s.Owner, s.Name) || (s.Messages == 0 && rule.Fills(s.Address))
 }
 
-// explain adds the rules that hold up s to its blocked reasons. Reasons such as no-consumer and empty are only their
-// symptoms.
+// explain adds the rules that block s to s.BlockedReasons. The rules go before reasons such as no-consumer and empty, which are
+// only symptoms.
 func (problems brokerProblems) explain(s *admin.Subscription) {
 	for i := range problems {
 		if rule := &problems[i]; s.Error == "" && s.Deleted == nil && blocksDelivery(&rule.BrokerRule, s) {
@@ -309,7 +314,7 @@ func (a *Admin) explainBrokers(ctx context.Context, s *admin.Subscription) {
 	a.brokerProblems(ctx, func(rule *model.BrokerRule) bool { return blocksDelivery(rule, s) }).explain(s)
 }
 
-// checkFeedsNoRule returns an error if a queue or a subscription feeds a broker rule, which would create it again.
+// checkFeedsNoRule returns an error if s feeds a broker rule, because the rule would recreate s after a deletion.
 func (a *Admin) checkFeedsNoRule(ctx context.Context, s *admin.Subscription) error {
 	policy, err := a.Policy(ctx)
 	for _, r := range policy.BrokerRules {
@@ -321,8 +326,8 @@ func (a *Admin) checkFeedsNoRule(ctx context.Context, s *admin.Subscription) err
 	return err
 }
 
-// keepBrokerRules copies the broker rules into a new policy. It fails if a queue that feeds one would become a topic, whose
-// messages the rule would not get.
+// keepBrokerRules copies the broker rules from current to next. It fails if a queue that feeds a rule would become a topic,
+// because the rule would not get the topic's messages.
 func keepBrokerRules(current, next *model.Policy) error {
 	next.BrokerRules = current.BrokerRules
 	next.Prepare()
@@ -334,7 +339,7 @@ func keepBrokerRules(current, next *model.Policy) error {
 	return nil
 }
 
-// backlogLeftBy describes the backlog that loses its consumer when a rule is deleted. It returns "" if there is none.
+// backlogLeftBy describes the backlog that has no consumer after r is deleted, or returns "" if there is no such backlog.
 func backlogLeftBy(r *model.BrokerRule) string {
 	switch {
 	case r.Forward:
@@ -351,7 +356,7 @@ func backlogLeftBy(r *model.BrokerRule) string {
 	return ""
 }
 
-// resolveFeed copies what a bridge needs for attaching from the rule's subscription.
+// resolveFeed finds the subscription that feeds rule, and copies into rule the fields that a bridge needs to attach.
 func resolveFeed(subs []*pb.SubscriptionInfo, rule *model.BrokerRule) error {
 	named := slices.DeleteFunc(slices.Clone(subs), func(s *pb.SubscriptionInfo) bool {
 		otherOwner := rule.Owner != "" && s.Owner != rule.Owner

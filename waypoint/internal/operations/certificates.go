@@ -47,7 +47,7 @@ func (a *Admin) UnrevokeCertificate(ctx context.Context, ref admin.SerialRef) (a
 	})
 }
 
-// checkRevocation validates a request, and returns its serial number in canonical form.
+// checkRevocation validates a request, and returns the serial number in canonical form.
 func checkRevocation(req admin.RevokedCertificate) (string, error) {
 	serial, err := auth.ParseSerial(req.Serial)
 	if err != nil {
@@ -59,8 +59,8 @@ func checkRevocation(req admin.RevokedCertificate) (string, error) {
 	return serial, nil
 }
 
-// planRevocations adds the manifest's revocations. None is ever pruned, or a manifest from before a theft would let the
-// thief in again.
+// planRevocations adds the manifest's revocations. Revocations are never pruned, because applying an old manifest would otherwise
+// make a stolen certificate valid again.
 func (p *plan) planRevocations() {
 	listed := nameSet{}
 	for i, wanted := range p.manifest.RevokedCertificates {

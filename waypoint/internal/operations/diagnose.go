@@ -16,8 +16,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// electionWait bounds the wait for a group that may have no quorum, after which this node reports what it knows itself.
-// It is a little longer than meta's wait for a shard.
+// electionWait bounds the wait for a group that may have no quorum. After that, this node reports from local state. electionWait
+// is a little longer than meta's own wait for a shard.
 const electionWait = 4 * time.Second
 
 // Diagnose explains why no messages flow to a subscriber. It works without a quorum, if this node's replica of meta has
@@ -45,7 +45,7 @@ func (a *Admin) Diagnose(ctx context.Context, ref admin.SubscriptionRef) (d admi
 	return d, nil
 }
 
-// explainRefusals adds the most recent refusal to the reasons of a subscription, unless the subscription was created later.
+// explainRefusals adds the most recent refusal to s.BlockedReasons, unless s was created after that refusal.
 func explainRefusals(s *admin.Subscription, refusals []admin.Refusal) {
 	if len(refusals) == 0 || refusals[0].Last.Before(s.Created) {
 		return
@@ -64,8 +64,8 @@ func explainRefusals(s *admin.Subscription, refusals []admin.Refusal) {
 	s.BlockedReasons = append(s.BlockedReasons, admin.BlockedReason{Reason: admin.ReasonRefused, Text: text})
 }
 
-// diagnoseLocally diagnoses from this node's replica of meta when meta's leader is unavailable. The replica may be
-// behind, so a subscription that it lacks is reported as unavailable, not as missing.
+// diagnoseLocally diagnoses from this node's replica of meta when meta's leader is unavailable. The replica may be stale, so a
+// subscription that is not in the replica is reported as unavailable rather than missing.
 func (a *Admin) diagnoseLocally(ctx context.Context, ref admin.SubscriptionRef, problem string) (admin.Diagnosis, error) {
 	name, shard, ok := a.findLocally(metaRef(ref))
 	if !ok {
@@ -75,7 +75,7 @@ func (a *Admin) diagnoseLocally(ctx context.Context, ref admin.SubscriptionRef, 
 	return admin.Diagnosis{Name: name, Text: problem, Reasons: []admin.BlockedReason{{Reason: rpc.StallNoQuorum, Text: problem}}}, nil
 }
 
-// leaderProblem describes why a group has no leader. It returns "" if the group has one, or if this node cannot tell.
+// leaderProblem describes why a group has no leader. It returns "" if the group has a leader, or if this node cannot tell.
 func (a *Admin) leaderProblem(ctx context.Context, group uint32) string {
 	cluster, _ := a.nodes.Cluster(ctx)
 	for _, g := range cluster.Groups {
@@ -90,7 +90,7 @@ func (a *Admin) leaderProblem(ctx context.Context, group uint32) string {
 	return ""
 }
 
-// diagnosisText joins a subscription's blocked reasons and its client, which may be nil, into one line.
+// diagnosisText joins a subscription's blocked reasons and a description of the client c into one line. c may be nil.
 func diagnosisText(s *admin.Subscription, c *admin.ClientInfo) string {
 	var texts []string
 	for _, r := range s.BlockedReasons {
@@ -146,7 +146,8 @@ func blockedReasons(i *pb.SubscriptionInfo) (list []admin.BlockedReason) {
 	return list
 }
 
-// insertRootCause puts a reason before the reasons that are only its symptoms. The state of a backlog at its limit stays first.
+// insertRootCause inserts cause at the front of list, because the other reasons are only symptoms. A reason that says that the
+// backlog is at a limit stays first.
 func insertRootCause(list []admin.BlockedReason, cause admin.BlockedReason) []admin.BlockedReason {
 	if len(list) > 0 && rpc.IsLimitStall(list[0].Reason) {
 		return slices.Insert(list, 1, cause)
@@ -154,7 +155,7 @@ func insertRootCause(list []admin.BlockedReason, cause admin.BlockedReason) []ad
 	return slices.Insert(list, 0, cause)
 }
 
-// stallCommand returns the command for the remedy that stallText ends with, or "". name is that of the subscription.
+// stallCommand returns the CLI command for the remedy that stallText suggests, or "". name is the subscription's name.
 func stallCommand(name string, s *pb.Stall) string {
 	name = model.HintArgument(name, "NAME")
 	switch s.Reason {
@@ -172,7 +173,7 @@ func stallCommand(name string, s *pb.Stall) string {
 	return ""
 }
 
-// stallText describes a stall to an operator, with the remedy if there is one.
+// stallText describes a stall to an operator, with the remedy if any.
 func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 	count := countMessages(s.Count)
 	oldest := ""
@@ -219,7 +220,7 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 			// The rest of the backlog cannot be sent yet, for example because it is delayed or parked.
 			return fmt.Sprintf("everything that can be sent now is delivered, with %s unacknowledged%s", count, oldest)
 		case s.Limit == 0:
-			// The leader sets Limit only when max-in-flight is the obstacle.
+			// The leader sets Limit only when max-in-flight causes the stall.
 			return fmt.Sprintf("everything is delivered, with %s unacknowledged%s", count, oldest)
 		}
 		return fmt.Sprintf("max-in-flight is reached, with %s unacknowledged%s", count, oldest)
@@ -276,7 +277,7 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 	return s.Reason
 }
 
-// emptyGracePeriod is how long a new subscription may stay empty before its diagnosis suggests a mistake. Until then, the
+// emptyGracePeriod is how long a new subscription may stay empty before the diagnosis suggests a mistake. Until then, the
 // publishers have probably not started yet.
 const emptyGracePeriod = 5 * time.Minute
 

@@ -14,7 +14,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// Drops summarizes a subscription's drop log. A caller without the role monitor needs the receive permission on its address.
+// Drops summarizes a subscription's drop log. A caller without the role monitor needs the receive permission on the
+// subscription's address.
 func (a *Admin) Drops(ctx context.Context, caller *auth.Permissions, req admin.DropsRequest) (drops admin.Drops, err error) {
 	defer a.translate(ctx, &err)
 	filter, err := dropFilter(req.DropFilter)
@@ -57,7 +58,8 @@ func dropInfo(m *pb.PeekedMessage) admin.DropInfo {
 	return info
 }
 
-// Redeliver appends copies of a page of kept messages to their backlog. The caller needs the receive permission on its address.
+// Redeliver appends copies of a page of recoverable messages to the backlog. The caller needs the receive permission on the
+// subscription's address, and also the send permission unless the caller owns the subscription.
 func (a *Admin) Redeliver(ctx context.Context, caller *auth.Permissions, req admin.RedeliverRequest) (page admin.RedeliverPage, err error) {
 	defer a.translate(ctx, &err)
 	filter, err := dropFilter(req.DropFilter)
@@ -82,7 +84,7 @@ func (a *Admin) Redeliver(ctx context.Context, caller *auth.Permissions, req adm
 	if err := a.checkRemovedAddresses(ctx, caller, &s); err != nil {
 		return page, err
 	}
-	// A position beyond the head would include the copies, which could then be dropped and redelivered forever.
+	// Stop at LastSeq. A later position would include the copies, which could then be dropped and redelivered forever.
 	through := min(cmp.Or(req.Through, s.LastSeq), s.LastSeq)
 	if through == 0 {
 		return admin.RedeliverPage{ID: s.ID}, nil // nothing was ever stored
@@ -149,7 +151,7 @@ func formatDropTime(ms int64) string {
 	return optionalTime(ms).Format(time.RFC3339Nano)
 }
 
-// parseCauses parses names that are separated by commas.
+// parseCauses parses a comma-separated list of drop causes.
 func parseCauses(text string) (causes []uint32, err error) {
 	if text == "" {
 		return nil, nil
@@ -160,12 +162,12 @@ func parseCauses(text string) (causes []uint32, err error) {
 	}
 	for name := range strings.SplitSeq(text, ",") {
 		cause := slices.Index(names, strings.TrimSpace(name))
-		if cause <= 0 { // 0 marks acknowledged messages
+		if cause <= 0 { // cause 0 means acknowledged, not dropped
 			return nil, invalidf("cause: %.100q is not known; use %s", name, strings.Join(names[1:], ", "))
 		}
 		causes = append(causes, uint32(cause))
 	}
-	// The leader compares every drop with this list, so a caller must not make it long.
+	// Remove duplicates. The leader compares every drop with this list, so a caller must not be able to make the list long.
 	slices.Sort(causes)
 	return slices.Compact(causes), nil
 }

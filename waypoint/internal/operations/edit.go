@@ -36,7 +36,7 @@ func (a *Admin) EditSubscription(ctx context.Context, caller *auth.Permissions,
 	if err != nil {
 		return result, err
 	}
-	// This node's copy of the permissions may be old, if the node has just been cut off.
+	// Read the permissions from meta, because the local copy may be stale if this node has just been partitioned.
 	access, err := readAuth(ctx, a.cfg.Leaders)
 	if err != nil {
 		return result, err
@@ -67,13 +67,13 @@ func (a *Admin) receiveCheck(access *auth.State) func(user, address string) erro
 	}
 }
 
-// subscriptionEdit is a subscription, and the request that changes it.
+// subscriptionEdit pairs a subscription's current state with the request that edits the subscription.
 type subscriptionEdit struct {
 	from *pb.SubscriptionInfo
 	to   *pb.EditSubscriptionRequest
 }
 
-// editTo returns the edit that gives s a canonical address, a selector and a sharing.
+// editTo returns the edit that sets the address, selector and sharing of s. address must be canonical.
 func editTo(s *pb.SubscriptionInfo, address, selector string, shared bool) subscriptionEdit {
 	return subscriptionEdit{s, &pb.EditSubscriptionRequest{
 		Id: s.Id, Address: address, Selector: selector, Shared: shared, BaseVersion: s.BindingVersion,
@@ -95,13 +95,13 @@ func newEdit(s *pb.SubscriptionInfo, req *admin.EditSubscriptionRequest) (e subs
 	}
 	e.to.Selector = *req.Selector
 	if client, _ := selector.CutExcluded(s.Selector); client != 0 {
-		// No-local is stored with the selector, and stays.
+		// The no-local flag is stored in the selector, and must survive the edit.
 		e.to.Selector = selector.Exclude(client, *req.Selector)
 	}
 	return e, nil
 }
 
-// editAddresses returns the canonical list that req makes of the current one.
+// editAddresses applies req to the current list of addresses, and returns the new list in canonical form.
 func editAddresses(current string, req *admin.EditSubscriptionRequest) (string, error) {
 	var list []string
 	given := req.AddAddresses
@@ -131,7 +131,8 @@ func editAddresses(current string, req *admin.EditSubscriptionRequest) (string, 
 	return model.JoinList(list), nil
 }
 
-// uncovered returns the list of those elements of list that a subscription to other does not receive in full.
+// uncovered returns the elements of list that a subscription to other does not fully cover, as a list. For example, the result
+// for the list "a.b,c" and the other "a.*" is "c".
 func uncovered(list, other string) string {
 	elements := slices.Collect(model.Elements(list))
 	return model.JoinList(slices.DeleteFunc(elements, func(address string) bool { return model.Subscribes(other, address) }))
@@ -195,20 +196,20 @@ func (e subscriptionEdit) check(policy *model.Policy, requested model.Limits) er
 		// Only the shard knows whether another cluster's rule uses the subscription.
 		return admin.Errorf(admin.ErrUnavailable, "shard %d is unavailable: %s", s.Shard, s.StatsError)
 	case e.to.Address != s.Address && model.CheckListSize(s.Stats.GetStoredAddresses()) != nil:
-		// The shard remembers each address of the backlog, and links are checked against them all.
+		// The shard tracks every address that has messages in the backlog, and links are checked against all these addresses.
 		return admin.Errorf(admin.ErrConflict, "address: %q has messages of too many earlier addresses; consume or purge them first", s.Name)
 	}
 	return meta.CheckEdit(policy, s, requested, e.to)
 }
 
-// authorize returns an error if the edit would reveal messages to a user who may not receive them (G13).
+// authorize returns an error if the edit would reveal messages to a user who lacks the receive permission (G13).
 func (e subscriptionEdit) authorize(caller *auth.Permissions, mayReceive func(user, address string) error) error {
 	if added := uncovered(e.to.Address, e.from.Address); added != "" {
 		if err := mayReceive(e.from.Owner, added); err != nil {
 			return admin.Errorf(admin.ErrConflict, "address: the owner of %q could no longer attach: %v", e.from.Name, err)
 		}
 	}
-	// The messages of a removed address stay in the backlog, so the owner needs the permission until they are gone.
+	// The messages of a removed address stay in the backlog, so the owner needs the permission until these messages are gone.
 	if removed := uncovered(e.from.Address, e.to.Address); removed != "" {
 		if err := caller.Check(auth.Receive, removed); err != nil {
 			return admin.Errorf(admin.ErrForbidden, "address: removing one requires the permission to read its backlog: %v", err)
@@ -219,7 +220,8 @@ func (e subscriptionEdit) authorize(caller *auth.Permissions, mayReceive func(us
 				"grant the permission until they are consumed, or replace the subscription", e.from.Name, err)
 		}
 	}
-	// As at creation, the size of the backlog would reveal what the messages contain.
+	// As in checkCreation, a selector needs the receive permission, because the size of the backlog would reveal what the
+	// messages contain.
 	if err := caller.Check(auth.Receive, e.to.Address); err != nil && e.rebinds() && e.to.Selector != "" {
 		return admin.Errorf(admin.ErrForbidden, "selector: %v", err)
 	}

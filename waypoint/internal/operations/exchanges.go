@@ -51,7 +51,7 @@ func (c clientQueues) DeleteExchange(ctx context.Context, name, user string, unb
 			return err
 		}
 	}
-	// The record goes last, so that a request that has failed can be repeated.
+	// Delete the exchange's record last, so that a failed request can be retried.
 	_, err = callMeta[*pb.ExchangeResponse](ctx, c.admin, &pb.ExchangeRequest{Name: name, User: user, Delete: true})
 	return c.toAMQP(ctx, err)
 }
@@ -76,7 +76,8 @@ func (c clientQueues) changeBindings(ctx context.Context, q store.QueueRequest,
 		if err != nil {
 			return "", invalidf("%v", err)
 		}
-		// The queue's consumers need permission on every binding, so another user could lock them out.
+		// The queue's consumers need the permission for every binding, so another user could lock the consumers out by adding a
+		// binding.
 		belongsToOtherUser := s.Bound && s.Owner != q.User && !c.isOperator(q.User)
 		if belongsToOtherUser && list != s.Address {
 			return "", admin.Errorf(admin.ErrForbidden,
@@ -90,7 +91,7 @@ func (c clientQueues) changeBindings(ctx context.Context, q store.QueueRequest,
 	return result, refusal
 }
 
-// bindingsOf returns the list of a queue's bindings, which is empty before the first.
+// bindingsOf returns the list of a queue's bindings, or "" if the queue has never been bound.
 func bindingsOf(s *pb.SubscriptionInfo) string {
 	if s.Bound {
 		return s.Address
@@ -98,11 +99,11 @@ func bindingsOf(s *pb.SubscriptionInfo) string {
 	return ""
 }
 
-// rebind gives a queue the list of bindings that change returns. Several instances of an application often do that at once, so
-// it starts again whenever the queue has changed meanwhile.
+// rebind replaces a queue's bindings with the list that change returns. Several instances of an application often bind at the
+// same time, so rebind starts over whenever the queue has changed concurrently.
 func (c clientQueues) rebind(ctx context.Context, user string, find func() (*pb.SubscriptionInfo, error),
 	change func(*pb.SubscriptionInfo) (string, error)) *amqp.Error {
-	var refused *pb.SubscriptionInfo // as it was at the last refusal
+	var refused *pb.SubscriptionInfo // the queue as of the last refusal
 	var refusal error
 	for {
 		s, err := find()
@@ -110,7 +111,7 @@ func (c clientQueues) rebind(ctx context.Context, user string, find func() (*pb.
 			return c.toAMQP(ctx, err)
 		}
 		if s.Id == refused.GetId() && s.BindingVersion == refused.GetBindingVersion() && !s.Editing {
-			return c.toAMQP(ctx, refusal) // no other request was the cause
+			return c.toAMQP(ctx, refusal) // The queue is unchanged, so the refusal was not caused by a concurrent request.
 		}
 		list, err := change(s)
 		if err != nil {
@@ -125,7 +126,8 @@ func (c clientQueues) rebind(ctx context.Context, user string, find func() (*pb.
 		case list == "":
 			return nil // there is nothing to unbind
 		default:
-			// After success, the next round finds the bound queue. It may be that of another request, with another binding.
+			// Loop even after success. The next iteration finds the bound queue, which a concurrent request may have created with
+			// a different binding.
 			err = c.bindFirst(ctx, s, user, list)
 		}
 		if err != nil && !isRefusal(err, admin.ErrConflict) {
@@ -138,15 +140,15 @@ func (c clientQueues) rebind(ctx context.Context, user string, find func() (*pb.
 	}
 }
 
-// bindFirst replaces a queue, which must have statistics, with a bound one that user owns.
+// bindFirst replaces a plain queue with a bound queue that user owns. queue.Stats must be set.
 func (c clientQueues) bindFirst(ctx context.Context, queue *pb.SubscriptionInfo, user, list string) error {
 	policy, err := c.admin.Policy(ctx)
 	if err != nil {
 		return err
 	}
 	policy.Prepare()
-	// The binding takes the queue from the clients that use it by its name, as a deletion would. But an operator may prepare a
-	// queue, with its limits, for an application to bind.
+	// The first binding needs the same rights as a deletion, because it takes the queue away from the clients that use the queue
+	// by name. The exception is an unused queue that an operator has prepared, with limits, for an application to bind.
 	createdByOtherUser := queue.Creator != "" && queue.Creator != model.QueueOwner && queue.Creator != user
 	isPrepared := belongsToOperator(queue) && !createdByOtherUser && queue.Stats.Enqueued == 0 && queue.Stats.Seeks == 0
 	if reason := c.whyNotDeletable(queue, user); reason != "" && !isPrepared {

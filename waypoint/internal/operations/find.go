@@ -14,12 +14,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// Find returns a page of the states of a message. The caller needs the receive permission on the address.
+// Find returns a message's state in each subscription, one page at a time. The caller needs the receive permission on the
+// address.
 func (a *Admin) Find(ctx context.Context, caller *auth.Permissions, req admin.FindRequest) (admin.Findings, error) {
 	return a.findMessage(ctx, caller, req, nil)
 }
 
-// Find returns a page of the states of a message in the visible subscriptions.
+// Find is like Admin.Find, but covers only the visible subscriptions.
 func (v OwnerView) Find(ctx context.Context, req admin.FindRequest) (admin.Findings, error) {
 	return v.admin.findMessage(ctx, v.user, req, &v.user.User)
 }
@@ -29,7 +30,7 @@ func (a *Admin) findMessage(ctx context.Context, caller *auth.Permissions, req a
 	defer a.translate(ctx, &err)
 	address := model.CanonicalQueue(req.Address)
 	isValid := address != "" && !model.IsPattern(address) && utf8.ValidString(address)
-	// As on other routes, a user without the role is refused before its request is validated.
+	// As on other API routes, a user without the role is refused before the request is validated.
 	if err := caller.Check(auth.Receive, address); err != nil && (isValid || owner != nil) {
 		return page, admin.Errorf(admin.ErrForbidden, "%v", err)
 	}
@@ -64,8 +65,9 @@ func (a *Admin) findMessage(ctx context.Context, caller *auth.Permissions, req a
 // truncatedID matches the end of a value that Peek has shortened.
 var truncatedID = regexp.MustCompile(`\.\.\.\(\d+[ -]bytes\)"?$`)
 
-// searchSelector checks a selector, and narrows it to a message-id as Peek prints it. Either may be empty. A shell removes
-// the quotes that tell "7" from 7, so the result matches an ID of any type with that text.
+// searchSelector validates selector, and adds a condition that matches id, which is a message-id as Peek prints it. Either
+// argument may be empty. A shell removes the quotes that distinguish "7" from 7, so the result matches an ID of any type with
+// that text.
 func searchSelector(selector, id string) (string, error) {
 	if err := checkSelector(selector); err != nil || id == "" {
 		return selector, err

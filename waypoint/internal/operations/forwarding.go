@@ -11,10 +11,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// This file keeps a forwarding rule and its backlog together.
+// This file has the helpers and checks that prevent a forwarding rule from being separated from its backlog.
 
-// splitFeed returns the subscription that a forwarding rule asks to have created, or nil. It changes the rule to name
-// it.
+// splitFeed returns the subscription that must be created to feed an outbound forwarding rule, and changes the rule to refer to
+// that subscription. The result is nil for other rules, and for a rule that already names a subscription.
 func splitFeed(rule *model.BrokerRule) *admin.CreateSubscriptionRequest {
 	if !rule.Forward || rule.Mode != model.BrokerOut || rule.Subscription != "" {
 		return nil
@@ -22,10 +22,10 @@ func splitFeed(rule *model.BrokerRule) *admin.CreateSubscriptionRequest {
 	rule.Subscription = rule.Name
 	rule.Owner = cmp.Or(rule.Owner, model.BridgeUser)
 	feed := &admin.CreateSubscriptionRequest{Name: rule.Name, Owner: rule.Owner, Address: rule.Address, Limits: rule.Limits}
-	// The rule's link asks for these too, but only once the hub has been reached.
+	// Set these limits at creation. The rule's link requests the same limits, but only once the hub has been reached.
 	feed.Limits.ExpiresAfterMS = model.Unlimited
 	feed.Limits.KeepDroppedMS = model.Off
-	// A request for anything else stays with the rule, whose check refuses it.
+	// Leave any other value of these limits in the rule, so that the rule's validation refuses the value.
 	rule.Limits = model.Limits{
 		ExpiresAfterMS: model.Bound(rule.Limits.ExpiresAfterMS),
 		KeepDroppedMS:  rule.Limits.KeepDroppedMS, KeepDroppedBytes: rule.Limits.KeepDroppedBytes,
@@ -33,20 +33,21 @@ func splitFeed(rule *model.BrokerRule) *admin.CreateSubscriptionRequest {
 	return feed
 }
 
-// defaultSite returns the default of model.Broker.Site: the name of the only member, or "" if other sites probably have that too.
+// defaultSite returns the default of model.Broker.Site, which is the name of the cluster's only member. The result is "" if there
+// are several members, or if other sites probably use the same name.
 func defaultSite(members []string) string {
 	if len(members) != 1 {
 		return ""
 	}
 	name := members[0]
-	// These come from the default configuration, the Compose file and the Helm chart.
+	// These names are the defaults of the configuration, the Compose file and the Helm chart.
 	if name == "posthouse" || name == "a" || strings.HasSuffix(name, "-0") {
 		return ""
 	}
 	return name
 }
 
-// checkSiteChange refuses another name for the site while a rule's backlog at the hub has the old one.
+// checkSiteChange refuses to rename the site while a rule's backlog at the hub is named after the site's old name.
 func checkSiteChange(rules []model.BrokerRule, name string, b *model.Broker, site string) error {
 	i := slices.IndexFunc(rules, func(r model.BrokerRule) bool { return r.Broker == name && r.BrokerSubscription == r.DefaultBacklog(b) })
 	if i < 0 || site == b.Site {
@@ -56,8 +57,8 @@ func checkSiteChange(rules []model.BrokerRule, name string, b *model.Broker, sit
 		"the old name; remove the rule with `posthouse delete broker-rule` first", b.Site, site, rules[i].Name)
 }
 
-// withoutGeneratedName returns a rule as a manifest has it. With the generated name of its backlog, another site that
-// applied the manifest would take this site's messages.
+// withoutGeneratedName returns a rule as a manifest lists it, without the generated name of the backlog. Otherwise another site
+// that applied the manifest would consume this site's messages.
 func withoutGeneratedName(rule model.BrokerRule, s *auth.State) *model.BrokerRule {
 	if broker := s.Brokers[rule.Broker]; broker != nil && rule.BrokerSubscription == rule.DefaultBacklog(broker) {
 		rule.BrokerSubscription = ""
@@ -65,7 +66,7 @@ func withoutGeneratedName(rule model.BrokerRule, s *auth.State) *model.BrokerRul
 	return &rule
 }
 
-// loginOf returns the user as whom a hub knows this site.
+// loginOf returns the user name with which this site logs in to the hub b.
 func loginOf(b *model.Broker) string {
 	if b.User != "" {
 		return b.User
@@ -76,7 +77,7 @@ func loginOf(b *model.Broker) string {
 	return "anonymous"
 }
 
-// checkLoginChange refuses another login for a broker while the old one owns the backlog of a rule there.
+// checkLoginChange refuses to change a broker's login while the old user owns a rule's backlog at that broker.
 func checkLoginChange(rules []model.BrokerRule, broker, from, to string) error {
 	i := slices.IndexFunc(rules, func(r model.BrokerRule) bool { return r.Broker == broker && r.BrokerSubscription != "" })
 	if i < 0 || from == to {
@@ -87,7 +88,7 @@ func checkLoginChange(rules []model.BrokerRule, broker, from, to string) error {
 		from, to, rules[i].Name)
 }
 
-// hasSameBacklog reports whether a changed rule still takes its messages from the same subscription.
+// hasSameBacklog reports whether a changed rule still consumes from the same subscription.
 func hasSameBacklog(old, rule *model.BrokerRule) bool {
 	if old.Mode == model.BrokerIn {
 		return old.Broker == rule.Broker && old.BrokerSubscription == rule.BrokerSubscription
@@ -95,7 +96,7 @@ func hasSameBacklog(old, rule *model.BrokerRule) bool {
 	return rule.IsFedBy(old.Owner, old.Subscription)
 }
 
-// checkPatternChange refuses another pattern for a backlog at the hub, which would refuse the rule's link.
+// checkPatternChange refuses to change the pattern of a backlog at the hub, because the hub would then refuse the rule's link.
 func checkPatternChange(old, rule *model.BrokerRule) error {
 	if old.BrokerSubscription == "" || !hasSameBacklog(old, rule) || old.BrokerAddress == rule.BrokerAddress {
 		return nil
@@ -104,7 +105,7 @@ func checkPatternChange(old, rule *model.BrokerRule) error {
 		"or another broker-subscription", old.BrokerAddress, rule.BrokerAddress, old.BrokerSubscription)
 }
 
-// abandonedBacklog describes what becomes of the backlog that a forwarding rule leaves.
+// abandonedBacklog describes what happens to a backlog that a forwarding rule no longer consumes.
 func abandonedBacklog(rule *model.BrokerRule) string {
 	return fmt.Sprintf("the subscription %s at the sending side keeps filling until it is removed", rule.Backlog())
 }

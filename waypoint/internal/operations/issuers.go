@@ -11,7 +11,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// Issuers lists the token issuers, with the outcome of fetching their keys.
+// Issuers lists the token issuers, with the outcome of each issuer's key fetch.
 func (a *Admin) Issuers(ctx context.Context) (_ []admin.Issuer, err error) {
 	defer a.translate(ctx, &err)
 	ctx, cancel := a.readContext(ctx)
@@ -45,7 +45,7 @@ func loginViews(u *auth.User) (logins []admin.Login) {
 	return logins
 }
 
-// KeyStore commits what issuers have published.
+// KeyStore stores the issuers' published keys and endpoints in meta.
 type KeyStore struct {
 	Leaders rpc.Caller
 	Guard   *auth.Guard // audits the changes

@@ -28,7 +28,7 @@ func (a *Admin) Manifest(ctx context.Context) (m admin.Manifest, err error) {
 	if m.Policy, err = a.Policy(ctx); err != nil {
 		return m, err
 	}
-	m.Policy.Version = "" // it would tie the manifest to this cluster, and to this moment
+	m.Policy.Version = "" // a version would tie the manifest to this cluster's current state
 	for _, rule := range m.Policy.BrokerRules {
 		rule.Address = operatorAddress(rule.Address)
 		m.BrokerRules = append(m.BrokerRules, *withoutGeneratedName(rule, access))
@@ -82,7 +82,7 @@ func exportAccess(m *admin.Manifest, s *auth.State) {
 	keepSecret := func(secret string) admin.Secret { return admin.Secret{Keep: secret != ""} }
 	for _, name := range slices.Sorted(maps.Keys(s.Brokers)) {
 		b := s.Brokers[name]
-		// Site is left out. Another site that applied the manifest would take this one's messages.
+		// Omit Site, because another site that applied the manifest would consume this site's messages.
 		m.Brokers = append(m.Brokers, admin.ManifestBroker{
 			Name: name, URLs: b.URLs, Hostname: b.Hostname, User: b.User,
 			Password: keepSecret(b.Password), CA: keepSecret(b.CA), Certificate: keepSecret(b.Certificate), Key: keepSecret(b.Key),
@@ -90,7 +90,8 @@ func exportAccess(m *admin.Manifest, s *auth.State) {
 	}
 }
 
-// operatorAddress returns how an operator writes a stored address. One leading slash is stripped from what operators write.
+// operatorAddress converts a stored address to the form that an operator writes. One leading slash is stripped from an operator's
+// input, so the stored address "/a" is written as "//a".
 func operatorAddress(address string) string {
 	address = strings.ReplaceAll(address, ",/", ",//") // the later elements of a list
 	if strings.HasPrefix(address, "/") {

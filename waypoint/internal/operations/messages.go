@@ -23,10 +23,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// How much of a text body admin.Message shows in its fields Message and Text.
+// The maximum bytes of a text body that admin.Message shows in the fields Message and Text, respectively.
 const peekBodyBytes, peekLineBytes = 4096, 256
 
-// Peek returns a page of a backlog. The caller needs the receive permission on its address.
+// Peek returns a page of a backlog. The caller needs the receive permission on the subscription's address.
 func (a *Admin) Peek(ctx context.Context, caller *auth.Permissions, req admin.PeekRequest) (page admin.Messages, err error) {
 	defer a.translate(ctx, &err)
 	if req.Selector, err = searchSelector(req.Selector, req.MessageID); err != nil {
@@ -70,7 +70,7 @@ func checkSelector(text string) error {
 	return nil
 }
 
-// Export returns a page of a backlog's encoded messages. The caller needs the receive permission on its address.
+// Export returns a page of a backlog's encoded messages. The caller needs the receive permission on the subscription's address.
 func (a *Admin) Export(ctx context.Context, caller *auth.Permissions, req admin.ExportRequest) (page admin.ExportPage, err error) {
 	defer a.translate(ctx, &err)
 	count := min(cmp.Or(req.Count, rpc.MaxPeekMessages), rpc.MaxPeekMessages)
@@ -100,7 +100,7 @@ func (a *Admin) Export(ctx context.Context, caller *auth.Permissions, req admin.
 	return page, nil
 }
 
-// readBacklog completes a request with the subscription that ref names, and sends it if the caller may receive there.
+// readBacklog sends peek to the shard of the subscription that ref names, after checking the caller's receive permission.
 func (a *Admin) readBacklog(ctx context.Context, caller *auth.Permissions, ref admin.SubscriptionRef,
 	peek *pb.PeekRequest) (*pb.PeekResponse, error) {
 	s, err := a.find(ctx, metaRef(ref))
@@ -129,7 +129,7 @@ func (a *Admin) checkRemovedAddresses(ctx context.Context, caller *auth.Permissi
 	return err
 }
 
-// deadLetterView returns the origin in the annotations of a message, or nil if it is not a dead letter.
+// deadLetterView reads a dead letter's origin from the message's annotations. It returns nil if the message is not a dead letter.
 func deadLetterView(annotations []byte) *admin.DeadLetter {
 	l, err := deadletter.Read(annotations)
 	if err != nil {
@@ -141,10 +141,11 @@ func deadLetterView(annotations []byte) *admin.DeadLetter {
 	}
 }
 
-// Skip removes one message. Unless it is erased, it is dead-lettered if the policy has an address for that.
+// Skip removes one message from a backlog. Unless req.Erase is set, the message is dead-lettered if the policy has a dead-letter
+// address.
 func (a *Admin) Skip(ctx context.Context, req admin.SkipRequest) (result admin.DropResult, err error) {
 	defer a.translate(ctx, &err)
-	if req.Seq == 0 { // drop would purge the backlog
+	if req.Seq == 0 { // with Seq 0, drop would purge the backlog
 		return result, invalidf("seq: a message's sequence number is at least 1")
 	}
 	return a.drop(ctx, req.SubscriptionRef, &pb.DropMessagesRequest{Seq: req.Seq, Erase: req.Erase}, req.DryRun)
@@ -156,8 +157,8 @@ func (a *Admin) Purge(ctx context.Context, req admin.PurgeRequest) (_ admin.Drop
 	return a.drop(ctx, req.SubscriptionRef, &pb.DropMessagesRequest{Through: req.Through, Erase: !req.Keep}, req.DryRun)
 }
 
-// drop drops the message at req.Seq, or else all messages up to req.Through. If both are 0, it drops up to the current
-// head: a retry after a leader change must not drop messages that were published in the meantime.
+// drop drops the message at req.Seq, or else all messages up to req.Through. If both are 0, drop sets req.Through to the current
+// LastSeq, so that a retry after a leader change does not drop messages that were published in the meantime.
 func (a *Admin) drop(ctx context.Context, ref admin.SubscriptionRef, req *pb.DropMessagesRequest, dryRun bool) (admin.DropResult, error) {
 	s, err := a.findWithLastSeq(ctx, ref)
 	if err != nil {
@@ -199,7 +200,8 @@ func (a *Admin) findWithLastSeq(ctx context.Context, ref admin.SubscriptionRef) 
 	return s, err
 }
 
-// DeadLetterQueues lists the queues of the policy's dead-letter addresses. An address that has none yet is listed as its rule spells it.
+// DeadLetterQueues lists the queues of the policy's dead-letter addresses. An address without a queue yet is listed as written in
+// the policy's rule.
 func (a *Admin) DeadLetterQueues(ctx context.Context) (_ []admin.DeadLetterQueue, err error) {
 	defer a.translate(ctx, &err)
 	policy, err := a.Policy(ctx)
@@ -263,8 +265,8 @@ func (a *Admin) Requeue(ctx context.Context, caller *auth.Permissions, req admin
 	if err := a.checkRemovedAddresses(ctx, caller, &s); err != nil || req.DryRun {
 		return result, err
 	}
-	// Without To, each message returns to its origin, which is recorded in its payload. So the shard checks the send
-	// permission per message, against Origins. Administrators skip that check, because they may send anywhere.
+	// Without To, each message returns to the origin that is recorded in the payload. So the shard checks the send permission per
+	// message, against Origins. The check is skipped for administrators, who may send anywhere.
 	requeue := &pb.RequeueRequest{
 		Sub: s.ID, From: req.At, Through: req.Through, Selector: req.Selector,
 		Count: uint32(min(cmp.Or(req.Count, rpc.MaxPeekMessages), rpc.MaxPeekMessages)), Subscription: req.Subscription, To: to,

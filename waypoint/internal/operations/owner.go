@@ -12,8 +12,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// OwnerView is the part of Admin that needs no role. It reads a user's own subscriptions, and the queues that the user
-// may receive from, and redelivers their drops. Any other subscription gets the same refusal whether or not it exists.
+// OwnerView is the part of Admin that needs no role. A user's own subscriptions, and the queues that the user may receive from,
+// are "visible". The user can read the visible subscriptions, and redeliver their dropped messages. A request for any other
+// subscription gets the same refusal whether or not the subscription exists.
 type OwnerView struct {
 	admin *Admin
 	user  *auth.Permissions
@@ -30,10 +31,12 @@ func (v OwnerView) visible(owner, address string) bool {
 	return owner == v.user.User
 }
 
-// owners returns the owners of the visible subscriptions. The user comes first, and so wins if a queue has the same name.
+// owners returns the owners of the visible subscriptions. The user comes first, so that the user's subscription takes precedence
+// over a queue of the same name.
 func (v OwnerView) owners() []string { return []string{v.user.User, admin.QueueOwner} }
 
-// resolve returns a reference that selects one visible subscription, and can never select another.
+// resolve finds the visible subscription that ref names. The returned reference includes the ID, and so can never select another
+// subscription.
 func (v OwnerView) resolve(ctx context.Context, ref admin.SubscriptionRef) (admin.SubscriptionRef, error) {
 	ctx, cancel := v.admin.readContext(ctx)
 	defer cancel()
@@ -45,7 +48,7 @@ func (v OwnerView) resolve(ctx context.Context, ref admin.SubscriptionRef) (admi
 		v.admin.translate(ctx, &err)
 		// With an ID, a conflict would reveal the name of another user's subscription.
 		ambiguous := ref.ID == 0 && errors.Is(err, admin.ErrConflict)
-		// The consumers of a bound queue may see it, although another user may own it.
+		// A bound queue is visible to the users who may consume from the queue, even if another user is the owner.
 		consumesBound := s.Bound && v.visible(admin.QueueOwner, model.QueueAddress(s.Name)) && v.visible(admin.QueueOwner, s.Address)
 		switch {
 		case err == nil && (v.visible(s.Owner, s.Address) || consumesBound):
@@ -57,14 +60,14 @@ func (v OwnerView) resolve(ctx context.Context, ref admin.SubscriptionRef) (admi
 	return ref, admin.Errorf(admin.ErrForbidden, "user %q has no subscription %.200q, and no such queue to receive from", v.user.User, ref.Name)
 }
 
-// Subscriptions lists a page of the visible subscriptions, or of the deleted ones, in the order of their IDs. A whole list
-// would let any user take a node's memory.
+// Subscriptions lists a page of the visible subscriptions, ordered by ID. req.Deleted selects the deleted subscriptions. The list
+// is paged, because any user could otherwise exhaust a node's memory.
 func (v OwnerView) Subscriptions(ctx context.Context, req admin.ListSubscriptionsRequest) (_ []admin.Subscription, err error) {
 	defer v.admin.translate(ctx, &err)
 	ctx, cancel := v.admin.readContext(ctx)
 	defer cancel()
 	var infos []*pb.SubscriptionInfo
-	// The owners share one request, because it remembers the unreachable shards.
+	// Reuse one request for both owners, because the request records the unreachable shards.
 	list := &pb.ListSubscriptionsRequest{Stats: true, Deleted: req.Deleted}
 	for _, owner := range v.owners() {
 		list.Owner = owner
@@ -86,7 +89,7 @@ func (v OwnerView) Subscriptions(ctx context.Context, req admin.ListSubscription
 	return page, nil
 }
 
-// firstVisible lists visible subscriptions until it has enough for a page. It modifies req.
+// firstVisible collects visible subscriptions until there are enough for a page. It modifies req.
 func (v OwnerView) firstVisible(ctx context.Context, req *pb.ListSubscriptionsRequest) (infos []*pb.SubscriptionInfo, err error) {
 	for {
 		page, err := v.admin.listPage(ctx, req)
@@ -132,7 +135,7 @@ func (v OwnerView) Subscription(ctx context.Context, ref admin.SubscriptionRef) 
 	return v.redact(s), err
 }
 
-// Diagnose explains why no messages flow. It names the client only if that belongs to the user.
+// Diagnose explains why no messages flow. The attached client is named only if logged in as the view's user.
 func (v OwnerView) Diagnose(ctx context.Context, ref admin.SubscriptionRef) (admin.Diagnosis, error) {
 	s, err := v.Subscription(ctx, ref)
 	if err != nil {
@@ -149,8 +152,8 @@ func (v OwnerView) Diagnose(ctx context.Context, ref admin.SubscriptionRef) (adm
 	return d, nil
 }
 
-// refusals returns the refusals at the addresses that the user may receive from. Those of other users lack the publisher and
-// the error, which can quote the message or name another subscription.
+// refusals returns the refusals at the addresses that the user may receive from. For another user's refusal, the publisher and
+// the error are removed, because the error can quote the message or name another subscription.
 func (v OwnerView) refusals(ctx context.Context, source string) (visible []admin.Refusal) {
 	for _, r := range v.admin.nodes.Refusals(ctx, source) {
 		if r.User != v.user.User {
@@ -195,7 +198,8 @@ func (v OwnerView) Drops(ctx context.Context, req admin.DropsRequest) (drops adm
 	return v.admin.Drops(ctx, v.user, req)
 }
 
-// Redeliver redelivers a page of the drops of a visible subscription. It is the view's only write; the caller must audit it.
+// Redeliver redelivers a page of a visible subscription's dropped messages. This is the view's only write, and the caller must
+// audit the call.
 func (v OwnerView) Redeliver(ctx context.Context, req admin.RedeliverRequest) (page admin.RedeliverPage, err error) {
 	if req.SubscriptionRef, err = v.resolve(ctx, req.SubscriptionRef); err != nil {
 		return page, err

@@ -8,9 +8,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// A password that a user has already keeps its verifier. A new verifier would end the logins that used the password.
+// When a request sets a password that the user already has, the existing verifier is kept. A new verifier would end the logins
+// that used the password.
 
-// changePasswords makes the changes that a request asks for.
+// changePasswords applies the password fields of req to u.
 func changePasswords(u *auth.User, req admin.UpdateUserRequest) error {
 	setsPassword := req.Password != nil && *req.Password != ""
 	if req.KeepOldPassword && !setsPassword {
@@ -28,7 +29,7 @@ func changePasswords(u *auth.User, req admin.UpdateUserRequest) error {
 	return nil
 }
 
-// setPassword makes password the user's current one. With keepOld, the one that it replaces stays valid.
+// setPassword sets the user's current password. With keepOld, the replaced password stays valid.
 func setPassword(u *auth.User, password string, keepOld bool) (err error) {
 	var old *auth.Verifier
 	if keepOld {
@@ -43,14 +44,14 @@ func setPassword(u *auth.User, password string, keepOld bool) (err error) {
 			return invalidf("password: %v", err)
 		}
 	case current == u.Password && keepOld:
-		// A repeated request must not push the old password out.
+		// The request is a retry, which must not displace the old password.
 		return nil
 	}
 	u.Password, u.OldPassword = current, old
 	return nil
 }
 
-// revokedPasswords names the passwords that a change takes from a user.
+// revokedPasswords returns the credential names of the passwords that are valid before a change, but not after.
 func revokedPasswords(before, after *auth.User) (credentials []string) {
 	for _, v := range before.Passwords() {
 		if !after.Accepts(v) {
@@ -60,7 +61,7 @@ func revokedPasswords(before, after *auth.User) (credentials []string) {
 	return credentials
 }
 
-// planPasswords gives a user exactly the passwords of its entry in the manifest.
+// planPasswords gives u exactly the passwords that the manifest lists for the user.
 func (p *plan) planPasswords(u *auth.User, wanted admin.ManifestUser) (err error) {
 	current := existingVerifier(u, wanted.Password, u.Password)
 	old := existingVerifier(u, wanted.OldPassword, u.OldPassword)
@@ -74,7 +75,7 @@ func (p *plan) planPasswords(u *auth.User, wanted admin.ManifestUser) (err error
 			return err
 		}
 	}
-	// An export from the middle of a rotation must still apply when there is no old password left to keep.
+	// A manifest exported during a password rotation must still be accepted after the old password has been retired.
 	if old == nil && !wanted.OldPassword.Keep {
 		if old, err = p.newVerifier("old-password", wanted.OldPassword, current); err != nil {
 			return err
@@ -92,7 +93,8 @@ func (p *plan) planPasswords(u *auth.User, wanted admin.ManifestUser) (err error
 	return nil
 }
 
-// existingVerifier returns the verifier that a user has for a secret, or nil. kept is the one that Keep stands for.
+// existingVerifier returns the user's verifier for a secret, or nil if there is none. If secret.Keep is set, the result is
+// current.
 func existingVerifier(u *auth.User, secret admin.Secret, current *auth.Verifier) *auth.Verifier {
 	switch {
 	case secret.Keep:
@@ -103,7 +105,8 @@ func existingVerifier(u *auth.User, secret admin.Secret, current *auth.Verifier)
 	return u.FindPassword(secret.Value)
 }
 
-// newVerifier returns a verifier that the user can have beside other. It returns nil if the manifest omits the field.
+// newVerifier derives a verifier for secret. If other, the user's other verifier, is not nil, the two share a salt. The result is
+// nil if the manifest omits the field.
 func (p *plan) newVerifier(field string, secret admin.Secret, other *auth.Verifier) (*auth.Verifier, error) {
 	switch {
 	case secret.Keep:
@@ -115,7 +118,8 @@ func (p *plan) newVerifier(field string, secret admin.Secret, other *auth.Verifi
 		return nil, fmt.Errorf("%s: %w", field, err)
 	}
 	if p.req.DryRun {
-		// A dry run needs only to know that there is a new verifier, and deriving one takes milliseconds.
+		// Return a placeholder. A dry run only needs to know that the verifier is new, and deriving a verifier takes
+		// milliseconds.
 		return new(auth.Verifier), nil
 	}
 	return auth.NewVerifierWithSaltOf(other, secret.Value)

@@ -32,7 +32,7 @@ func (a *Admin) Policy(ctx context.Context) (p admin.PolicyDocument, err error) 
 	return p, err
 }
 
-// policyAndSlots returns the policy in force and the shard map, which together place every address.
+// policyAndSlots returns the policy in force and the shard map, which together determine the shard of every address.
 func (a *Admin) policyAndSlots(ctx context.Context) (p admin.PolicyDocument, slots meta.Slots, err error) {
 	resp, err := callMeta[*pb.PolicyResponse](ctx, a, &pb.GetPolicyRequest{})
 	if err != nil {
@@ -48,8 +48,9 @@ func (a *Admin) policyAndSlots(ctx context.Context) (p admin.PolicyDocument, slo
 	return p, slots, nil
 }
 
-// policyEffect reports what the prepared policy to would do to the subscriptions, which must have statistics.
-// It leaves out MayPurge.
+// policyEffect reports what replacing the current policy would do to the subscriptions in the lists all and deleted, which must
+// have statistics. The argument to is the new policy, and must be prepared (model.Policy.Prepare). MayPurge is not set in the
+// result.
 func (a *Admin) policyEffect(ctx context.Context, current *admin.PolicyDocument, to *model.Policy,
 	all, deleted []*pb.SubscriptionInfo) (change admin.PolicyChange, err error) {
 	from := &current.Policy
@@ -66,8 +67,8 @@ func (a *Admin) policyEffect(ctx context.Context, current *admin.PolicyDocument,
 		if s.State == meta.Removing.String() {
 			continue
 		}
-		// Report the queues that the new policy takes out of service. QueueDisabled marks those that are out already.
-		// An auto-created queue needs no declaration, only a rule that allows a queue.
+		// Report the queues that the new policy disables, unless QueueDisabled is already set. An auto-created queue needs no
+		// declaration, only a rule that allows a queue.
 		if rule := to.For(s.Address); s.Queue && !s.QueueDisabled && !rule.IsQueue() && !(s.AutoCreated && rule.AllowsQueue()) {
 			q := admin.OrphanedQueue{Address: s.Address, Error: s.StatsError}
 			if s.Stats != nil {
@@ -81,7 +82,7 @@ func (a *Admin) policyEffect(ctx context.Context, current *admin.PolicyDocument,
 			change.DeadLetters = append(change.DeadLetters, c)
 		}
 	}
-	// A deleted subscription gets the new limits when it is restored. That is worth reporting only if it loses messages.
+	// A deleted subscription gets the new limits when restored. Report that only if messages may be lost.
 	for _, c := range a.limitsChanges(ctx, to, deleted) {
 		if c.Drops > 0 || c.Error != "" {
 			change.Subscriptions = append(change.Subscriptions, c)
@@ -106,12 +107,11 @@ func purgeable(draft *meta.Draft, deleted []*pb.SubscriptionInfo) (names []strin
 	return names
 }
 
-// mayHaveBacklog reports whether s has messages, or its shard has not responded.
+// mayHaveBacklog reports whether s has messages, or might have because the shard has not responded.
 func mayHaveBacklog(s *pb.SubscriptionInfo) bool { return s.Stats == nil || s.Stats.Messages > 0 }
 
-// newlyDiscardingPatterns returns the patterns whose messages without a receiver are accepted and discarded under the next
-// policy, but not under the current one. "#" stands for the default. Queues are reported one by one, as
-// admin.OrphanedQueue.
+// newlyDiscardingPatterns returns the patterns for which the next policy, unlike the current policy, accepts and discards
+// messages that have no receiver. "#" stands for the default rule. Queues are reported separately, as admin.OrphanedQueue.
 func newlyDiscardingPatterns(current, next *model.Policy) []string {
 	patterns := []string{"#"}
 	for _, rule := range slices.Concat(current.Rules, next.Rules) {
@@ -124,7 +124,7 @@ func newlyDiscardingPatterns(current, next *model.Policy) []string {
 	})
 }
 
-// keepsUnrouted reports whether the publisher to a topic keeps a message that has no receiver.
+// keepsUnrouted reports whether, under r, a message that has no receiver stays with the publisher instead of being discarded.
 func keepsUnrouted(r *model.Rule) bool {
 	return r.Distribution.Anycast() || r.Unrouted == model.UnroutedRelease
 }
@@ -137,7 +137,8 @@ func (a *Admin) volume() uint64 {
 	return a.cfg.Member.Volume()
 }
 
-// volumeWarnings describes the defaults and histories of a policy that exceed a volume of the given size.
+// volumeWarnings warns about each default max-bytes and each retain-bytes in a policy that exceeds a disk volume of the given
+// size, in bytes.
 func volumeWarnings(p *model.Policy, volume uint64) (warnings []string) {
 	check := func(rule *model.Rule, field string, limit uint64) {
 		if text := model.VolumeWarning(field, limit, volume); limit != 0 && text != "" {
@@ -153,18 +154,18 @@ func volumeWarnings(p *model.Policy, volume uint64) (warnings []string) {
 	return warnings
 }
 
-// queueAgeWarnings describes the rules of a prepared policy that give queues a max-age, although they are not rules for
-// queues. Operators write such a rule for subscriptions, and do not expect it to expire jobs.
+// queueAgeWarnings warns about the rules of a prepared policy that give queues a max-age without being queue rules. Operators
+// write such a rule for subscriptions, and do not expect jobs in queues to expire.
 func queueAgeWarnings(p *model.Policy) (warnings []string) {
 	for _, rule := range append([]model.Rule{p.Default}, p.Rules...) {
-		isDefault := rule.Pattern == "" // every rule for queues inherits from it
+		isDefault := rule.Pattern == "" // every queue rule inherits from the default rule
 		mayCoverQueues := isDefault || p.For(rule.Pattern).AllowsQueue()
 		if rule.IsQueue() || !mayCoverQueues {
 			continue
 		}
 		field, age := "default-max-age", rule.Defaults.MaxAgeMS
 		if age == 0 {
-			// A cap has the same effect, because it lowers a queue's built-in default, which is none.
+			// A cap has the same effect, because the cap lowers a queue's built-in default of no max-age.
 			field, age = "max-age", rule.Caps.MaxAgeMS
 		}
 		if model.Bound(age) != 0 {
@@ -176,8 +177,8 @@ func queueAgeWarnings(p *model.Policy) (warnings []string) {
 	return warnings
 }
 
-// chainWarnings describes the dead-letter queues of a prepared policy that a pattern gives another dead-letter address. The
-// policy is valid, but its author probably expects messages to move on, as in RabbitMQ.
+// chainWarnings warns about the dead-letter queues of a prepared policy that themselves match a rule with another dead-letter
+// address. The policy is valid, but the author probably expects messages to be dead-lettered again, as in RabbitMQ.
 func chainWarnings(p *model.Policy) (warnings []string) {
 	for _, queue := range p.DeadLetterAddresses() {
 		rule := p.For(strings.Replace(queue, model.UserVariable, "#", 1))
@@ -193,7 +194,7 @@ func chainWarnings(p *model.Policy) (warnings []string) {
 	return warnings
 }
 
-// dedupWarnings describes the deduplication windows of a policy that do not fit into this node's memory.
+// dedupWarnings warns about the deduplication windows of a policy that do not fit into this node's memory.
 func (a *Admin) dedupWarnings(p *model.Policy) (warnings []string) {
 	for _, rule := range append([]model.Rule{p.Default}, p.Rules...) {
 		if m := a.cfg.Member; m != nil && rule.DedupMessages > m.MaxDedupMessages {
@@ -204,7 +205,8 @@ func (a *Admin) dedupWarnings(p *model.Policy) (warnings []string) {
 	return warnings
 }
 
-// deadLetterWarnings describes the dead-letter queues that users would share. It ignores from which addresses they may receive.
+// deadLetterWarnings warns about the dead-letter queues that several users would share. The check ignores which addresses each
+// user may receive from.
 func (a *Admin) deadLetterWarnings(p *model.Policy) (warnings []string) {
 	if state := a.cfg.Guard.State(); state == nil || state.CountReceivers() < 2 {
 		return nil
@@ -216,8 +218,8 @@ func (a *Admin) deadLetterWarnings(p *model.Policy) (warnings []string) {
 	return warnings
 }
 
-// declarationWarnings describes the caps of the next policy that newly forbid what clients have declared for their queues.
-// Those clients notice nothing until a queue has to be created again. Each cap gets one warning.
+// declarationWarnings warns about the caps of the next policy that newly forbid the limits that clients have declared for queues.
+// The clients notice nothing until a queue has to be created again. Each cap gets one warning.
 func declarationWarnings(current, next *model.Policy, all []*pb.SubscriptionInfo) (warnings []string) {
 	warned := map[string]bool{}
 	for _, s := range all {
@@ -227,7 +229,9 @@ func declarationWarnings(current, next *model.Policy, all []*pb.SubscriptionInfo
 		address, declared := model.QueueAddress(s.Name), rpc.Limits(s.ClientLimits)
 		highest, _ := current.ResolveQueue(address, model.Limits{MaxMessages: model.Unlimited})
 		if declared.MaxBytes != 0 && declared.MaxMessages >= highest.MaxMessages {
-			declared.MaxMessages = 0 // meta has added the cap to a declaration of bytes alone, and would add the next one
+			// The client declared only max-bytes. Meta filled in the current cap as max-messages, and would fill in the next
+			// policy's cap too.
+			declared.MaxMessages = 0
 		}
 		_, before := current.ResolveQueue(address, declared)
 		_, after := next.ResolveQueue(address, declared)
@@ -249,9 +253,9 @@ func protectsExchange(rule *model.Rule) bool {
 	return rule.Defaults.Overflow == model.OverflowReject && strings.HasPrefix(rule.Pattern, model.ExchangePrefix)
 }
 
-// narrowerRuleWarnings names the rules that end the overflow mode reject for some keys of an exchange without saying so. A rule
-// inherits only from the policy's default, so a rule for "exchanges/jobs/eu.*" that only sets max-deliveries makes its queues drop
-// jobs, although the rule for "exchanges/jobs/#" has default-overflow: reject.
+// narrowerRuleWarnings warns about the rules that implicitly turn off the overflow mode reject for some keys of an exchange. A
+// rule inherits only from the policy's default. For example, if a rule for "exchanges/jobs/eu.*" sets only max-deliveries, the
+// matching queues drop jobs, although the rule for "exchanges/jobs/#" has default-overflow: reject.
 func narrowerRuleWarnings(policy *model.Policy) (warnings []string) {
 	protecting := slices.DeleteFunc(slices.Clone(policy.Rules), func(r model.Rule) bool { return !protectsExchange(&r) })
 	for _, rule := range policy.Rules {
@@ -266,8 +270,9 @@ func narrowerRuleWarnings(policy *model.Policy) (warnings []string) {
 	return warnings
 }
 
-// unprotectedQueueWarnings names the bound queues that would drop messages of an address whose rule has default-overflow: reject,
-// because that rule does not cover all of their bindings. There is one warning for each such rule. The policy must be prepared.
+// unprotectedQueueWarnings warns about the bound queues that would drop messages despite a rule with default-overflow: reject,
+// because the rule does not cover all of the queue's bindings. There is one warning for each such rule. The policy must be
+// prepared.
 func unprotectedQueueWarnings(policy *model.Policy, all []*pb.SubscriptionInfo) (warnings []string) {
 	var dropping []*pb.SubscriptionInfo
 	for _, s := range all {
@@ -283,7 +288,8 @@ func unprotectedQueueWarnings(policy *model.Policy, all []*pb.SubscriptionInfo) 
 			continue
 		}
 		getsProtectedMessages := func(binding string) bool {
-			// A narrower rule without reject is an exception to this rule. narrowerRuleWarnings checks that it is meant.
+			// A narrower rule without reject is an exception to this rule. narrowerRuleWarnings checks that the exception is
+			// intended.
 			own := policy.For(binding)
 			isExempt := model.Match(rule.Pattern, own.Pattern) && own.Defaults.Overflow != model.OverflowReject
 			return model.Overlap(rule.Pattern, binding) && !isExempt
@@ -303,8 +309,8 @@ func unprotectedQueueWarnings(policy *model.Policy, all []*pb.SubscriptionInfo) 
 	return warnings
 }
 
-// deadLetterChange reports where the pending dead letters of s go under the next policy. Its Messages is 0 if there are
-// none or their destination stays the same.
+// deadLetterChange reports where the pending dead letters of s go under the next policy. c.Messages is 0 if no dead letters are
+// pending, or if the destination stays the same.
 func deadLetterChange(s *pb.SubscriptionInfo, current, next *model.Policy) (c admin.DeadLetterChange) {
 	if s.Stats == nil {
 		return c
@@ -327,7 +333,8 @@ func deadLetterChange(s *pb.SubscriptionInfo, current, next *model.Policy) (c ad
 	return c
 }
 
-// limitsChanges lists the subscriptions whose limits policy would change, and what each would drop at once.
+// limitsChanges lists the subscriptions whose limits would change under the given policy, and how many messages each subscription
+// would drop at once.
 func (a *Admin) limitsChanges(ctx context.Context, policy *model.Policy, all []*pb.SubscriptionInfo) []admin.LimitsChange {
 	changes := []admin.LimitsChange{}
 	toCount := map[uint32][]dropQuery{} // by shard
@@ -335,7 +342,8 @@ func (a *Admin) limitsChanges(ctx context.Context, policy *model.Policy, all []*
 		s := all[i]
 		current := rpc.Limits(s.Limits)
 		onlyIfEmpty := s.Bound && meta.ExpiresOnlyIfEmpty(policy, s.Name, rpc.Limits(s.RequestedLimits), limits)
-		// Moving an expires-after from the default rule to a queue's own rule changes no limit, but can delete its messages.
+		// Moving an expires-after from the default rule to a queue's own rule changes no limit, but lets the queue expire with
+		// messages in the backlog.
 		startsDeletingMessages := s.ExpiresOnlyIfEmpty && !onlyIfEmpty
 		isUnchanged := limits == current && !startsDeletingMessages
 		if isUnchanged || s.State == meta.Removing.String() {
@@ -344,7 +352,7 @@ func (a *Admin) limitsChanges(ctx context.Context, policy *model.Policy, all []*
 		c := admin.LimitsChange{Name: s.Name, Owner: s.Owner, Address: s.Address, Limits: diffLimits(&current, &limits)}
 		c.Lowers = current.LoweredBy(limits)
 		mayBeExemptFromExpiry := s.Stats == nil || s.Stats.HasMessages() || rpc.IsPaused(s.Stats)
-		// A subscription that expires loses its whole backlog. For the others, only the shard can count the drops.
+		// An expiring subscription loses the whole backlog. Otherwise, only the shard can count the drops.
 		if c.Expires = expiresUnder(s, limits, mayBeExemptFromExpiry && onlyIfEmpty); c.Expires && s.Stats != nil {
 			c.Drops = s.Stats.Messages
 		} else if !c.Expires && mayDrop(s, limits) {
@@ -374,7 +382,7 @@ func diffLimits(before, after *model.Limits) (changes []admin.FieldChange) {
 	return changes
 }
 
-// mayDrop reports whether the limits l could drop messages from a subscription at once. Only its shard knows how many.
+// mayDrop reports whether the limits l could immediately drop messages from a subscription. Only the shard knows how many.
 func mayDrop(i *pb.SubscriptionInfo, l model.Limits) bool {
 	s := i.Stats
 	return s == nil || s.Messages > l.MaxMessages || s.Bytes > l.MaxBytes || s.OldestAgeMs > l.MaxAgeMS ||
@@ -436,7 +444,8 @@ func (a *Admin) Usage(ctx context.Context) (_ []admin.Usage, err error) {
 	return users, nil
 }
 
-// Explain reports the effective policy of an address. A partitioned node explains the cached policy that it applies.
+// Explain reports the effective policy of an address. A partitioned node explains the cached policy, which is in force on that
+// node.
 func (a *Admin) Explain(ctx context.Context, req admin.ExplainRequest) (e admin.Explanation, err error) {
 	defer a.translate(ctx, &err)
 	address := amqp.CanonicalAddress(req.Address)
@@ -469,7 +478,7 @@ func (a *Admin) Explain(ctx context.Context, req admin.ExplainRequest) (e admin.
 func explain(p *model.Policy, address string) admin.Explanation {
 	effective := p.For(address)
 	e := admin.Explanation{Address: address, Rule: effective.Pattern, Namespace: p.Namespace(address)}
-	var written model.Rule // the matching rule without the values that it inherits
+	var written model.Rule // the matching rule, without inherited values
 	var depth uint64
 	var retaining model.Rule
 	for _, r := range p.Rules {
@@ -485,12 +494,12 @@ func explain(p *model.Policy, address string) admin.Explanation {
 			depth = r.NamespaceDepth
 			e.NamespaceRule = r.Pattern
 		}
-		// Of the matching rules that keep a history, report the most specific one.
+		// Report the most specific of the matching rules that keep a history.
 		if _, ok := r.Retention(); ok && (retaining.Pattern == "" || model.Match(retaining.Pattern, r.Pattern)) {
 			retaining = r
 		}
 	}
-	// These apply even if their rule is shadowed.
+	// These settings apply even if they come from a shadowed rule.
 	written.NamespaceDepth = depth
 	written.RetainAgeMS = retaining.RetainAgeMS
 	written.RetainBytes = retaining.RetainBytes
@@ -514,12 +523,12 @@ func explain(p *model.Policy, address string) admin.Explanation {
 			field.Value = cmp.Or(f.Get(&builtin), f.Unset)
 			field.Source = "built in"
 		}
-		// A direct broker rule makes its address balanced, unless the policy makes it closest.
+		// A direct broker rule makes the address balanced, unless the policy's distribution is closest.
 		if p.Brokered(address) != "" && (f.Name == "type" || f.Name == "distribution") && field.Value != string(model.Closest) {
 			field.Value = cmp.Or(f.Get(effective), f.Unset)
 			field.Source = "broker rule"
 		}
-		// A dead letter is never dead-lettered again, whatever its queue inherits.
+		// A dead letter is never dead-lettered again, whatever settings the dead-letter queue inherits.
 		if strings.HasPrefix(f.Name, "dead-letter-") && p.IsDeadLetterAddress(address) {
 			field.Value = f.Unset
 			field.Source = "dead-letter queue"

@@ -19,7 +19,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// CreateQueue creates a queue with an operator's limits, or returns the existing one if it has them.
+// CreateQueue creates a queue with an operator's limits. If the queue already exists with these limits, CreateQueue returns the
+// existing queue.
 func (a *Admin) CreateQueue(ctx context.Context, req admin.CreateQueueRequest) (s admin.Subscription, err error) {
 	defer a.translate(ctx, &err)
 	if err := amqp.CheckPlainAddress(req.Address); err != nil {
@@ -30,7 +31,8 @@ func (a *Admin) CreateQueue(ctx context.Context, req admin.CreateQueueRequest) (
 		return s, err
 	}
 	address := model.CanonicalQueue(req.Address)
-	// Meta knows only the durable subscribers. An address that the policy declares is a queue already.
+	// Ask the routers about non-durable subscribers, which meta does not know. The check is unnecessary if the policy already
+	// makes the address a queue.
 	if !policy.For(address).IsQueue() {
 		if err := a.nodes.CheckNewQueue(address); err != nil {
 			return s, err
@@ -48,8 +50,9 @@ func (a *Admin) CreateQueue(ctx context.Context, req admin.CreateQueueRequest) (
 	return a.find(ctx, byID(queue.Sub))
 }
 
-// lastingLimits completes an operator's limits for a queue. By default an unused queue that the policy declares is
-// removed after a day, and its limits with it.
+// lastingLimits adds an unlimited expires-after to an operator's limits for a queue, unless the operator or the policy sets an
+// expiry. Without that addition, an unused queue that the policy declares would be removed after a day, together with the
+// operator's limits.
 func lastingLimits(policy *model.Policy, address string, limits model.Limits) model.Limits {
 	if defaults, _ := policy.ResolveQueue(address, model.Limits{}); defaults.ExpiresAfterMS == model.Unlimited {
 		return limits.Or(model.Limits{ExpiresAfterMS: model.Unlimited})
@@ -57,8 +60,8 @@ func lastingLimits(policy *model.Policy, address string, limits model.Limits) mo
 	return limits
 }
 
-// checkQueueLimits returns a conflict unless each wanted limit is in force, or was declared when the queue was created.
-// The latter lets an application start after an operator has overridden one of its limits.
+// checkQueueLimits returns a conflict unless each wanted limit is in force, or was declared when the queue was created. Accepting
+// the declared value lets an application start after an operator has overridden the limit.
 func checkQueueLimits(address string, wanted, inForce, declared model.Limits) error {
 	conflict := func(name, has, wants string) error {
 		return admin.Errorf(admin.ErrConflict, "the queue %q exists with %s %s, not %s; omit that limit, or change it with "+
@@ -75,12 +78,13 @@ func checkQueueLimits(address string, wanted, inForce, declared model.Limits) er
 	return nil
 }
 
-// clientQueues implements store.QueueAdmin, which documents its methods.
+// clientQueues implements store.QueueAdmin, where the methods are documented.
 type clientQueues struct{ admin *Admin }
 
 // NewQueueAdmin returns the operations with which AMQP clients manage queues.
 func NewQueueAdmin(cfg Config, nodes NodeView) store.QueueAdmin {
-	// Admin logs every purge, which would let any user fill the log. The router audits clients, and slows a flood.
+	// Disable logging, because Admin logs every purge, so any user could fill the log. The router audits the clients' requests,
+	// and throttles a flood.
 	cfg.Logger = slog.New(slog.DiscardHandler)
 	return clientQueues{New(cfg, nodes)}
 }
@@ -109,8 +113,8 @@ func (c clientQueues) Declare(ctx context.Context, q store.QueueRequest, limits 
 	return info, refusal
 }
 
-// claimWait is how long the declaration of an exclusive queue waits for an earlier claim to end. A client that has lost its
-// node connects to another one before meta has noticed the loss.
+// claimWait is how long the declaration of an exclusive queue waits for an earlier connection's claim to end. The wait is needed
+// because a client fails over to another node before meta notices that the first node is lost.
 const claimWait = 5 * time.Second
 
 func isNotFound(err error) bool {
@@ -122,7 +126,7 @@ func isLocked(err error) bool {
 	return ok && amqp.Symbol(refusal.Condition) == amqp.ErrCondResourceLocked
 }
 
-// claimOf returns the claim of a request, or nil.
+// claimOf returns the request's claim on an exclusive queue, or nil.
 func (c clientQueues) claimOf(q store.QueueRequest) *pb.QueueClaim {
 	if q.Claim == 0 {
 		return nil
@@ -130,15 +134,15 @@ func (c clientQueues) claimOf(q store.QueueRequest) *pb.QueueClaim {
 	return &pb.QueueClaim{Router: c.admin.cfg.Node, Incarnation: c.admin.cfg.Incarnation, Id: q.Claim}
 }
 
-// checkLevel returns an error unless the cluster has storage.ExchangesLevel. Meta checks that for an ExchangeRequest. In other
-// requests, an older leader would ignore the fields that it does not know.
+// checkLevel returns an error if the cluster's feature level is below storage.ExchangesLevel. It sends an empty ExchangeRequest,
+// for which meta checks the level. In other requests, an older leader would silently ignore the unknown fields.
 func (c clientQueues) checkLevel(ctx context.Context) *amqp.Error {
 	_, err := callMeta[*pb.ExchangeResponse](ctx, c.admin, &pb.ExchangeRequest{})
 	return c.toAMQP(ctx, err)
 }
 
 func (c clientQueues) Release(ctx context.Context, q store.QueueRequest) (deleted store.MessageCount, _ *amqp.Error) {
-	// It looks again after each deletion, because a binding that was under way may have replaced the queue.
+	// Look the queue up again after each deletion, because a concurrent first binding may have replaced the queue.
 	for {
 		s, err := c.findRecord(ctx, q.Address)
 		if isNotFound(err) || (err == nil && !proto.Equal(s.Claim, c.claimOf(q))) {
@@ -156,8 +160,8 @@ func (c clientQueues) Release(ctx context.Context, q store.QueueRequest) (delete
 	}
 }
 
-// countBacklog returns the number of messages in a queue. It does not fail, because a stopped shard must not keep an exclusive
-// queue from being deleted.
+// countBacklog returns the number of messages in a queue. On an error the count is Unknown, because a stopped shard must not
+// prevent the deletion of an exclusive queue.
 func (c clientQueues) countBacklog(ctx context.Context, s *pb.SubscriptionInfo) store.MessageCount {
 	resp, err := rpc.Call[*pb.StatsResponse](ctx, c.admin.cfg.Leaders, s.Shard, &pb.StatsRequest{Subs: []uint64{s.Id}})
 	switch {
@@ -173,7 +177,7 @@ func (c clientQueues) Get(ctx context.Context, q store.QueueRequest) (store.Queu
 	return c.describe(ctx, q, model.Limits{})
 }
 
-// describe returns a queue, unless it contradicts the wanted limits.
+// describe returns information about a queue, or an error if the queue's limits conflict with wanted.
 func (c clientQueues) describe(ctx context.Context, q store.QueueRequest, wanted model.Limits) (store.QueueInfo, *amqp.Error) {
 	s, err := c.find(ctx, q.Address)
 	if err != nil {
@@ -183,7 +187,7 @@ func (c clientQueues) describe(ctx context.Context, q store.QueueRequest, wanted
 		return store.QueueInfo{}, c.toAMQP(ctx, err)
 	}
 	info := store.QueueInfo{Limits: rpc.Limits(s.Limits).Bounds(), Exclusive: s.Claim != nil}
-	// A publisher may declare a queue too, but must not learn about messages that it may not receive.
+	// A publisher may declare a queue too, but must not see the counts without the receive permission.
 	if c.checkReceive(q, s) == nil {
 		info.Waiting = s.Stats.Messages - min(s.Stats.Messages, s.Stats.InFlight)
 		info.Consumers = uint32(s.Stats.Consumers)
@@ -191,8 +195,8 @@ func (c clientQueues) describe(ctx context.Context, q store.QueueRequest, wanted
 	return info, nil
 }
 
-// checkReceive returns an error unless the user may receive from a queue and its bindings, including the removed bindings of
-// which the queue still has messages. s must have statistics.
+// checkReceive returns an error unless the user may receive from a queue and from the queue's bindings, including removed
+// bindings whose messages are still stored. s must have statistics.
 func (c clientQueues) checkReceive(q store.QueueRequest, s *pb.SubscriptionInfo) error {
 	user := c.admin.cfg.Guard.User(q.User)
 	err := cmp.Or(user.Check(auth.Receive, q.Address), user.Check(auth.Receive, s.Address), user.CheckBacklog(s.Stats.StoredAddresses))
@@ -213,7 +217,7 @@ func (c clientQueues) Purge(ctx context.Context, q store.QueueRequest) (uint64, 
 	if rpc.IsPaused(s.Stats) && !c.isOperator(q.User) {
 		return 0, errNeedsOperator("purging", q.Address, "it is paused")
 	}
-	// As at RabbitMQ, other consumers keep their unacknowledged work. Only an operator may erase messages.
+	// As in RabbitMQ, a purge spares the messages that are in flight. Only an operator may erase messages.
 	result, err := c.admin.drop(ctx, admin.SubscriptionRef{ID: s.Id}, &pb.DropMessagesRequest{SpareInFlight: true}, false)
 	return result.Messages, c.toAMQP(ctx, err)
 }
@@ -233,7 +237,7 @@ func (c clientQueues) Delete(ctx context.Context, q store.QueueRequest) (uint64,
 // whyNotDeletable returns why a user may not delete a queue, or "". s must have statistics.
 func (c clientQueues) whyNotDeletable(s *pb.SubscriptionInfo, user string) string {
 	switch {
-	case c.isOperator(user), s.Claim != nil: // its connection could also end an exclusive queue by closing
+	case c.isOperator(user), s.Claim != nil: // The client could also delete an exclusive queue by closing the connection.
 		return ""
 	case rpc.IsPaused(s.Stats):
 		return "it is paused"
@@ -246,7 +250,7 @@ func (c clientQueues) whyNotDeletable(s *pb.SubscriptionInfo, user string) strin
 	return ""
 }
 
-// belongsToOperator reports whether an operator has created a queue, has named it in the policy, or has set its limits.
+// belongsToOperator reports whether an operator has created the queue s, has named s in the policy, or has set limits on s.
 func belongsToOperator(s *pb.SubscriptionInfo) bool {
 	return s.Creator == "" || s.Creator == model.QueueOwner || isConfigured(s)
 }
@@ -259,7 +263,7 @@ func errNeedsOperator(action, address, reason string) *amqp.Error {
 	return amqp.Errorf(amqp.ErrCondUnauthorizedAccess, "%s the queue %q requires the role operator, because %s", action, address, reason)
 }
 
-// findToChange is find for a request that another connection's claim forbids.
+// findToChange is like find, but fails if the queue is exclusive to another connection.
 func (c clientQueues) findToChange(ctx context.Context, q store.QueueRequest) (*pb.SubscriptionInfo, error) {
 	s, err := c.find(ctx, q.Address)
 	if err == nil && s.Claim != nil && !proto.Equal(s.Claim, c.claimOf(q)) {
@@ -279,7 +283,7 @@ func (c clientQueues) findRecord(ctx context.Context, address string) (*pb.Subsc
 	if err != nil {
 		return nil, err
 	}
-	// Meta also finds the queue "a" by the name "/a", but the user's permissions were checked only for the latter.
+	// Meta also finds the queue "a" by the name "/a", but the user's permissions were checked only for "/a".
 	if len(page.Subscriptions) != 1 || model.QueueAddress(page.Subscriptions[0].Name) != address {
 		return nil, errNoQueue(address)
 	}
@@ -292,13 +296,13 @@ func (c clientQueues) find(ctx context.Context, address string) (*pb.Subscriptio
 	if err != nil {
 		return nil, err
 	}
-	// Meta would omit the statistics during an election in the shard, whereas this call waits for the new leader.
+	// Ask the shard directly, which waits for a new leader during an election. Meta would omit the statistics instead.
 	resp, err := rpc.Call[*pb.StatsResponse](ctx, c.admin.cfg.Leaders, s.Shard, &pb.StatsRequest{Subs: []uint64{s.Id}})
 	if err != nil {
 		return nil, err
 	}
 	if len(resp.Stats) == 0 {
-		// It is being created, removed or bound. The record will soon tell which.
+		// The queue is being created, removed or bound. Retry, because meta's record will soon show the result.
 		if !tick.Sleep(ctx, 20*time.Millisecond) {
 			return nil, ctx.Err()
 		}

@@ -50,7 +50,7 @@ func (a *Admin) histories(ctx context.Context) ([]*pb.SubscriptionInfo, error) {
 	return all, err
 }
 
-// Retentions lists what the policy's rules retain.
+// Retentions lists the histories that the policy's rules retain.
 func (a *Admin) Retentions(ctx context.Context) (_ []admin.Retention, err error) {
 	defer a.translate(ctx, &err)
 	ctx, cancel := a.readContext(ctx)
@@ -100,7 +100,8 @@ func (a *Admin) retentionChanges(ctx context.Context, from, to *model.Policy) (c
 	return changes, err
 }
 
-// limitsAfter returns the limits to which the new rules hold the messages of a history, or false if no rule takes all of them.
+// limitsAfter returns the limits that apply to the messages of the history s under the new rules. isCovered is false if no rule
+// takes over all these messages.
 func limitsAfter(s *pb.SubscriptionInfo, all []*pb.SubscriptionInfo, rules map[string]model.Limits) (longest model.Limits, isCovered bool) {
 	if limits, ok := rules[s.Address]; ok {
 		return limits, true
@@ -109,10 +110,11 @@ func limitsAfter(s *pb.SubscriptionInfo, all []*pb.SubscriptionInfo, rules map[s
 		if !model.Subscribes(pattern, s.Address) {
 			continue
 		}
-		// A wider rule divides its bytes among the histories that it inherits.
+		// A wider rule divides retain-bytes among the inherited histories, in proportion to size. With a limit of 1 GiB,
+		// histories of 3 GiB and 1 GiB keep 768 MiB and 256 MiB.
 		limits := rules[pattern]
 		var inherited uint64
-		// all lists the existing histories, so a rule is new if none of them has its pattern.
+		// all lists the existing histories, so a rule is new if no history has the rule's pattern.
 		isNew := true
 		for _, other := range all {
 			isNew = isNew && other.Address != pattern
@@ -121,12 +123,12 @@ func limitsAfter(s *pb.SubscriptionInfo, all []*pb.SubscriptionInfo, rules map[s
 			}
 		}
 		if !isNew {
-			continue // it inherits nothing, and may have dropped these messages already
+			continue // An existing rule inherits nothing, and may have dropped these messages already.
 		}
 		if inherited > limits.MaxBytes {
 			limits.MaxBytes = max(uint64(float64(limits.MaxBytes)*float64(s.Stats.GetBytes())/float64(inherited)), 1)
 		}
-		// A later rule replaces the choice only if it is at least as generous in both size and age.
+		// Prefer a later rule only if both retain-bytes and retain-age are at least as high.
 		if !isCovered || (limits.MaxBytes >= longest.MaxBytes && limits.MaxAgeMS >= longest.MaxAgeMS) {
 			longest = limits
 			isCovered = true
@@ -135,10 +137,11 @@ func limitsAfter(s *pb.SubscriptionInfo, all []*pb.SubscriptionInfo, rules map[s
 	return longest, isCovered
 }
 
-// rulesKeepingPart returns the sorted patterns of the new rules that keep a part of a history in full.
+// rulesKeepingPart returns the sorted patterns of the new rules that take over part of the history s without dropping any of that
+// part.
 func rulesKeepingPart(s *pb.SubscriptionInfo, before, after map[string]model.Limits) (patterns []string) {
 	for _, pattern := range slices.Sorted(maps.Keys(after)) {
-		_, exists := before[pattern] // it inherits nothing then
+		_, exists := before[pattern] // an existing rule inherits nothing
 		limits := after[pattern]
 		hasRoom := limits.MaxAgeMS >= rpc.Limits(s.Limits).MaxAgeMS && limits.MaxBytes >= s.Stats.GetBytes()
 		if !exists && hasRoom && model.Subscribes(s.Address, pattern) {

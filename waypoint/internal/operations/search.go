@@ -22,7 +22,7 @@ func (a *Admin) Search(ctx context.Context, req admin.SearchRequest) (admin.Sear
 	return a.search(ctx, req, func(_, _ string) bool { return true })
 }
 
-// search is like Search in a cluster that has only the visible subscriptions.
+// search is like Search, but ignores the subscriptions for which visible returns false, even in the totals.
 func (a *Admin) search(ctx context.Context, req admin.SearchRequest,
 	visible func(owner, address string) bool) (result admin.SearchResult, err error) {
 	defer a.translate(ctx, &err)
@@ -66,7 +66,7 @@ func (a *Admin) search(ctx context.Context, req admin.SearchRequest,
 	return result, nil
 }
 
-// Summaries returns all subscriptions and queues, from the snapshot that Search uses. The caller must not modify them.
+// Summaries returns all subscriptions and queues, from the snapshot that Search uses. The caller must not modify the result.
 func (a *Admin) Summaries(ctx context.Context) (_ []admin.SubscriptionSummary, err error) {
 	defer a.translate(ctx, &err)
 	snapshot, err := a.index.get(ctx, a.scanSummaries)
@@ -115,8 +115,8 @@ var searchOrders = map[string]func(x, y *summary) int{
 	"consumers": func(x, y *summary) int { return cmp.Compare(y.Consumers, x.Consumers) },
 }
 
-// secondsLeft returns the time until a backlog reaches a limit, but at most a day. Every idle backlog reaches max-age some
-// day, and must not rank above one that is full.
+// secondsLeft returns the time until a backlog reaches a limit, capped at a day. Without the cap, an idle backlog, which always
+// reaches max-age eventually, would rank above a full backlog.
 func secondsLeft(s *summary) float64 {
 	const day = 24 * 60 * 60
 	if s.Limit == "" {
@@ -131,16 +131,19 @@ const (
 	// scanPause is the pause between two scans of a large index, as a multiple of a scan's duration.
 	scanPause   = 9
 	scanTimeout = time.Minute
-	// indexLifetime is how long after its scan a snapshot is released.
+	// indexLifetime is how long a snapshot is kept after the scan.
 	indexLifetime = 2 * time.Minute
 )
 
 // subscriptionIndex holds a snapshot of all subscriptions, so that the cost of searching does not grow with the number of
-// operators. While it is small, every search waits for a scan, which concurrent searches share. A large one is refreshed in
-// the background, and only while someone searches. It is safe for concurrent use.
+// operators. It is safe for concurrent use.
+//
+// With up to largeIndex subscriptions, every search waits for a scan, which concurrent searches share. With more, a search
+// returns the latest snapshot immediately, and starts a background scan if the pause since the last scan has passed. For example,
+// a scan of 2 s is followed by a pause of at least 18 s. Without searches, nothing is scanned.
 type subscriptionIndex struct {
 	mu      sync.Mutex
-	latest  *indexSnapshot // the last finished scan, if it was large and successful
+	latest  *indexSnapshot // the last finished scan, if large and successful
 	running *indexSnapshot
 	release *time.Timer // clears latest
 }
@@ -153,7 +156,7 @@ type indexSnapshot struct {
 	err          error
 }
 
-// get returns a recent snapshot, and calls scan on another goroutine if a new one is due.
+// get returns a recent snapshot, and calls scan on another goroutine if a refresh is due.
 func (x *subscriptionIndex) get(ctx context.Context, scan func(context.Context) ([]summary, error)) (*indexSnapshot, error) {
 	x.mu.Lock()
 	latest := x.latest

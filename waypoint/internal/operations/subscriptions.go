@@ -22,7 +22,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// Subscriptions lists all subscriptions, or the deleted ones.
+// Subscriptions lists all subscriptions, or with req.Deleted, the deleted subscriptions.
 func (a *Admin) Subscriptions(ctx context.Context, req admin.ListSubscriptionsRequest) (_ []admin.Subscription, err error) {
 	defer a.translate(ctx, &err)
 	ctx, cancel := a.readContext(ctx)
@@ -72,8 +72,8 @@ func (a *Admin) BacklogHistory(ctx context.Context, ref admin.SubscriptionRef) (
 	return samples, nil
 }
 
-// CreateSubscription creates a durable subscription. With a selector the caller needs the receive permission on the address,
-// because the backlog then reveals what messages contain.
+// CreateSubscription creates a durable subscription. With a selector, the caller needs the receive permission on the address,
+// because the size of the backlog then reveals what the messages contain.
 func (a *Admin) CreateSubscription(ctx context.Context, caller *auth.Permissions,
 	req admin.CreateSubscriptionRequest) (s admin.Subscription, err error) {
 	defer a.translate(ctx, &err)
@@ -107,7 +107,7 @@ func (a *Admin) PreviewSubscription(ctx context.Context, caller *auth.Permission
 	return preview, err
 }
 
-// checkCreation validates a request for a new subscription, and converts it for meta.
+// checkCreation validates a request for a new subscription, and returns the corresponding request to meta.
 func (a *Admin) checkCreation(caller *auth.Permissions, req admin.CreateSubscriptionRequest,
 	userExists func(name string) bool) (*pb.CreateSubscriptionRequest, error) {
 	if req.Name == "" || req.Address == "" {
@@ -124,7 +124,7 @@ func (a *Admin) checkCreation(caller *auth.Permissions, req admin.CreateSubscrip
 	if err := caller.Check(auth.Receive, address); err != nil && req.Selector != "" {
 		return nil, admin.Errorf(admin.ErrForbidden, "selector: %v", err)
 	}
-	// Names are scoped to their owner, so with the wrong owner the subscriber would silently get a second subscription.
+	// Names are scoped by owner, so with the wrong owner the subscriber would silently get a second subscription.
 	owner, guard := cmp.Or(req.Owner, auth.Anonymous), a.cfg.Guard
 	if guard.Required() && req.Owner == "" {
 		return nil, invalidf("owner is required: name the user who will attach to the subscription (--owner)")
@@ -155,7 +155,7 @@ func parseSubscriptionAddress(text string) (string, error) {
 	return address, nil
 }
 
-// change sends meta a request that creates or changes a subscription, and returns the subscription with its statistics.
+// change sends meta a request that creates or changes a subscription, and returns the subscription with statistics.
 func (a *Admin) change(ctx context.Context, req proto.Message) (admin.Subscription, error) {
 	found, err := callMeta[*pb.SubscriptionInfo](ctx, a, req)
 	if err != nil {
@@ -208,11 +208,11 @@ func (a *Admin) PreviewLimits(ctx context.Context, req admin.SetLimitsRequest) (
 	return p, nil
 }
 
-// expiresUnder reports whether l would remove a subscription because it has had no subscriber for too long.
-// isExemptFromExpiry means that it is a bound queue that its messages, or a pause, keep from expiring.
+// expiresUnder reports whether the limits l would remove a subscription for having had no subscriber for too long.
+// isExemptFromExpiry is true for a bound queue that cannot expire while nonempty or paused.
 func expiresUnder(i *pb.SubscriptionInfo, l model.Limits, isExemptFromExpiry bool) bool {
 	if i.Queue {
-		return false // only its shard knows since when it is idle, and its expiry loses neither messages nor bindings
+		return false // Only the shard knows how long a queue has been idle, and a queue's expiry loses neither messages nor bindings.
 	}
 	idle := time.Now().UnixMilli() - i.DetachedAt
 	return !isExemptFromExpiry && i.DetachedAt != 0 && idle > 0 && uint64(idle) >= l.ExpiresAfterMS
@@ -253,7 +253,7 @@ func (a *Admin) DeleteSubscription(ctx context.Context, req admin.DeleteSubscrip
 	if err != nil || req.Now {
 		return s, err
 	}
-	// The subscription is not among the deleted ones if it cannot be undeleted.
+	// Look up the deadline for undeleting. The lookup fails if the subscription cannot be undeleted.
 	if deleted, err := a.findOne(ctx, &pb.ListSubscriptionsRequest{Ref: byID(s.ID), AnyOwner: true, Deleted: true}); err == nil {
 		s.Deleted = deleted.Deleted
 		s.RestorableUntil = deleted.RestorableUntil
@@ -261,7 +261,7 @@ func (a *Admin) DeleteSubscription(ctx context.Context, req admin.DeleteSubscrip
 	return s, nil
 }
 
-// deleteFound deletes a subscription that the caller has just found, and that req names by its ID.
+// deleteFound deletes a subscription that the caller has just found, and that req names by ID.
 func (a *Admin) deleteFound(ctx context.Context, req *pb.DeleteSubscriptionRequest) error {
 	_, err := a.cfg.Leaders.CallLeader(ctx, rpc.MetaGroup, req)
 	if isRefusal(err, admin.ErrNotFound) {
@@ -315,7 +315,7 @@ func (a *Admin) Pause(ctx context.Context, req admin.PauseRequest) (s admin.Subs
 	return a.find(ctx, byID(s.ID))
 }
 
-// Resume ends a pause, and a suspension by a limit.
+// Resume ends both an operator's pause and a suspension caused by a limit.
 func (a *Admin) Resume(ctx context.Context, ref admin.SubscriptionRef) (s admin.Subscription, err error) {
 	defer a.translate(ctx, &err)
 	if s, err = a.find(ctx, metaRef(ref)); err != nil {
@@ -338,7 +338,7 @@ func patternWarning(address, pattern string) string {
 		"remove it with `posthouse queue rm`, or declare it with type: queue in the policy", address, pattern)
 }
 
-// subscriptionView combines meta's record of a subscription and its shard's statistics into the API's form.
+// subscriptionView combines meta's record of a subscription and the shard's statistics into the API's form.
 func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 	s := admin.Subscription{
 		ID: i.Id, Name: i.Name, Owner: i.Owner, Address: i.Address, Selector: i.Selector, State: i.State,

@@ -2,11 +2,12 @@ package pb
 
 import "github.com/posthouse/posthouse/router/common/model"
 
-// HasQueueName reports whether clients and operators know s as a queue, although it may be a bound one.
+// HasQueueName reports whether clients and operators know s as a queue. That includes a bound queue, which is stored as a
+// subscription.
 func (s *SubscriptionInfo) HasQueueName() bool { return s.Queue || s.Bound }
 
-// RuleKey returns the owner and the address by which the policy gives s its limits and its dead-letter queue. A bound queue
-// keeps those of a queue.
+// RuleKey returns the owner and the address under which the policy determines the limits and the dead-letter queue of s. A bound
+// queue has the same key as a plain queue of that name.
 func (s *SubscriptionInfo) RuleKey() (owner, address string) {
 	if s.Bound {
 		return model.QueueOwner, model.QueueAddress(s.Name)

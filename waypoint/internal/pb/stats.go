@@ -1,6 +1,6 @@
 package pb
 
-// HasMessages reports whether a cursor has a backlog, or dropped messages that it keeps. s may be nil.
+// HasMessages reports whether a cursor has a backlog or recoverable dropped messages. s may be nil.
 func (s *CursorStats) HasMessages() bool {
 	return s.GetMessages() > 0 || s.GetRecoverable().GetMessages() > 0
 }

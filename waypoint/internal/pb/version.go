@@ -11,29 +11,29 @@ import (
 
 // FeatureLevel is the highest min_version that this build understands.
 //
-// Protobuf decoders skip unknown fields, but a replica that skipped part of a command would diverge from the others.
-// So every command and stored record has a min_version field, and a build refuses one above its FeatureLevel. Three
-// levels are involved:
+// Protobuf decoders skip unknown fields, but a replica that skipped part of a command would diverge from the other replicas. So
+// every command and stored record has a min_version field, and a build refuses any message whose min_version exceeds
+// FeatureLevel. Three levels are involved:
 //
 //   - The build's level is this constant.
-//   - The cluster's level (raft.Roster.FeatureLevel) rises when an operator finishes an upgrade. A leader reads it from
-//     Config.FeatureLevel, uses only the operations and encodings of that level, and writes it as the min_version of
-//     each command.
-//   - A state machine's level is the highest min_version of the commands that it has applied. It is the min_version of
-//     the header record, so an older build refuses the whole state, and every snapshot of it. Apply chooses record
-//     formats by this level only: replicas learn the cluster's level at different times.
+//   - The cluster's level (raft.Roster.FeatureLevel) rises when an operator finishes an upgrade. A leader reads the level from
+//     Config.FeatureLevel, uses only the operations and encodings of that level, and writes the level as the min_version of each
+//     command.
+//   - A state machine's level is the highest min_version of the commands applied so far. This level is the min_version of the
+//     header record, so an older build refuses the whole state and every snapshot. Apply chooses record formats by this level
+//     only, because replicas learn the cluster's level at different times.
 //
 // "Changing a format" in CONTRIBUTING.md lists the steps to add a level.
 //
-// Declare min_version as field 100, above all other fields. It is then encoded last, so a message that was truncated
-// at a field boundary lacks it and is detected as malformed.
+// Declare min_version as field 100, above all other fields, so that min_version is encoded last. A message that was truncated at
+// a field boundary then lacks min_version, and is detected as malformed.
 const FeatureLevel = storage.FeatureLevel
 
 // BaseVersion is the min_version of a message that every build understands.
 const BaseVersion = storage.BaseFeatureLevel
 
-// ErrNewer is returned for a message whose min_version exceeds FeatureLevel. The data is intact, but this node must be
-// upgraded to read it.
+// ErrNewer is returned for a message whose min_version exceeds FeatureLevel. The data is intact, but this node must be upgraded
+// to read the message.
 var ErrNewer = storage.ErrNewer
 
 var errNoVersion = errors.New("min_version is missing")

@@ -16,9 +16,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// Handler serves requests, typically with a type switch that ends in Unsupported. It must not block. It calls reply
+// Handler serves requests, typically with a type switch that ends in Unsupported. A Handler must not block, and must call reply
 // once, from any goroutine, with a result (nil if the operation has none) or an error. The caller receives *Error and
-// *NotLeaderError as they are, and any other error as an *UnavailableError.
+// *NotLeaderError unchanged, and any other error as an *UnavailableError.
 type Handler func(from string, req proto.Message, reply func(proto.Message, error))
 
 // Caller sends requests to the leader of a group. Hub implements it.
@@ -43,14 +43,14 @@ func unsupported(name string) *Error {
 	return Errorf(amqp.ErrCondNotImplemented, "unsupported request %q; the node may run an older version of Posthouse", name)
 }
 
-// pendingCall is a request that awaits its response.
+// pendingCall is a request in flight.
 type pendingCall struct {
 	node     string
 	response chan *pb.Response // capacity 1
 }
 
-// Handle sets this node's handler for requests to a group; nil removes it. Without a handler, requests fail with
-// *NotLeaderError.
+// Handle sets this node's handler for requests to a group, or removes the handler if handler is nil. Without a handler, requests
+// fail with *NotLeaderError.
 func (h *Hub) Handle(group uint32, handler Handler) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -95,22 +95,23 @@ func (h *Hub) CallNode(ctx context.Context, node string, group uint32, req proto
 	}
 }
 
-// CallLeader sends req to the leader of a group, and retries until it succeeds, fails with an *Error, or ctx ends.
-// Requests must therefore be idempotent.
+// CallLeader sends req to the leader of a group, and retries until the request succeeds, the request fails with an *Error, or ctx
+// ends. Requests must therefore be idempotent.
 func (h *Hub) CallLeader(ctx context.Context, group uint32, req proto.Message) (proto.Message, error) {
 	return LeaderCaller{Hub: h}.CallLeader(ctx, group, req)
 }
 
-// LeaderCaller is a Caller that is like its Hub, except for the options.
+// LeaderCaller is a Caller that adds options to Hub.CallLeader.
 type LeaderCaller struct {
 	Hub *Hub
-	// FailIfStopped returns a *StoppedError instead of waiting for a stopped shard.
+	// FailIfStopped makes a call return a *StoppedError instead of waiting for a stopped shard.
 	FailIfStopped bool
-	// OutlastCancel waits for the answer to a request that has been sent, even if the context is canceled. Cancellation
-	// then only prevents further attempts. A deadline still applies.
+	// OutlastCancel makes a call wait for the response to a request in flight, even if the context is canceled. Cancellation then
+	// only prevents retries. A deadline still applies.
 	//
-	// A leader never learns that a caller has left, and finishes the work. So a caller that holds one of a user's slots must
-	// hold it for that long. Otherwise the user could start any amount of work by hanging up (G7, G15).
+	// A leader never learns of a cancellation, and finishes the work regardless. So a caller that holds one of a user's slots
+	// must keep the slot until the work is done. Otherwise the user could start unlimited work by repeatedly disconnecting (G7,
+	// G15).
 	OutlastCancel bool
 }
 
@@ -120,7 +121,7 @@ func (c LeaderCaller) CallLeader(ctx context.Context, group uint32, req proto.Me
 	var hint string
 	lastErr := ErrNoLeader
 	for failures := 0; ; failures++ {
-		// A node's hint may be newer than the advertised address, so it comes first. It is used only once.
+		// Prefer the hint from a NotLeaderError, which may be newer than the advertised leader. Each hint is used only once.
 		node, ok := hint, hint != ""
 		hint = ""
 		if !ok {
@@ -166,7 +167,7 @@ func (c LeaderCaller) attempt(ctx context.Context, node string, group uint32, re
 	return c.Hub.attempt(uncancelableCtx, node, group, req)
 }
 
-// attempt calls one node. It stops waiting after AttemptTimeout, or when the network learns of another leader.
+// attempt calls one node, and stops waiting after AttemptTimeout or when the network learns of another leader.
 func (h *Hub) attempt(ctx context.Context, node string, group uint32, req proto.Message) (proto.Message, error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, AttemptTimeout, errAttemptTimeout)
 	defer cancel()
@@ -176,7 +177,8 @@ func (h *Hub) attempt(ctx context.Context, node string, group uint32, req proto.
 	wg.Go(func() {
 		for {
 			changed := h.networkChanged()
-			// A call that follows a hint differs from the advertised leader from the start, which is not a move.
+			// If the call follows a hint, node differs from the advertised leader from the start. Abort only if the advertised
+			// leader changes.
 			if leader, ok := h.Resolve(group); ok && leader != node && leader != before {
 				abort(ErrMoved)
 				return
@@ -200,8 +202,8 @@ func (h *Hub) attempt(ctx context.Context, node string, group uint32, req proto.
 
 var errAttemptTimeout = errors.New("request timed out")
 
-// waitToRetry waits until the backoff has passed or the network changes. The first few retries do not wait if the
-// leader is already known to be a node other than the one tried.
+// waitToRetry waits until the backoff has passed or the network changes. The first three retries do not wait if the advertised
+// leader already differs from tried.
 func (h *Hub) waitToRetry(ctx context.Context, failures int, group uint32, tried string) error {
 	// Take the channel before resolving, so that no change in between is missed.
 	changed := h.networkChanged()
@@ -229,7 +231,7 @@ func (h *Hub) networkChanged() <-chan struct{} {
 	return h.changed
 }
 
-// serveRequest passes a request to its group's handler.
+// serveRequest passes a request to the group's handler.
 func (h *Hub) serveRequest(from string, hd header, m *pb.Request) {
 	h.mu.Lock()
 	handler := h.handlers[hd.group]
@@ -256,7 +258,7 @@ func (h *Hub) serveRequest(from string, hd header, m *pb.Request) {
 	}
 }
 
-// completeCall passes a response to the call that waits for it, if any.
+// completeCall passes a response to the waiting call, if any.
 func (h *Hub) completeCall(from string, id uint64, m *pb.Response) {
 	h.mu.Lock()
 	h.recordProgressLocked(from, m)

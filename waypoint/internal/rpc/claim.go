@@ -2,10 +2,11 @@ package rpc
 
 import "github.com/posthouse/posthouse/router/amqp"
 
-// ErrClaimed refuses the use of an exclusive queue by another connection.
+// ErrClaimed returns the error for a request to use an exclusive queue that belongs to another connection.
 //
-// Both phrases of RabbitMQ's own refusal must stay in the text. RabbitMQ's Java client looks for them when it reconnects before
-// the node has noticed the end of its old connection. Without them, the client gives up the queue instead of declaring it again.
+// The text must keep both phrases of RabbitMQ's own refusal. RabbitMQ's Java client looks for these phrases when reconnecting
+// before the node has noticed the end of the old connection. Without the phrases, the client abandons the queue instead of
+// retrying the declaration.
 func ErrClaimed(name string) *Error {
 	return Errorf(amqp.ErrCondResourceLocked, "cannot obtain exclusive access to locked queue %q: it belongs to another connection, "+
 		"or the exclusive property value does not match that of the original declaration; "+

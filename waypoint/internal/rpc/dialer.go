@@ -7,8 +7,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// Client is implemented by the store client to maintain a session with the leader of a group. Its methods are called
-// under the same rules as those of Server.
+// Client is implemented by the store client to maintain a session with the leader of a group. As with Server, the calls for one
+// session are serialized, never come from inside a call to this package, and must not block.
 type Client interface {
 	// Hello returns a new message for each attempt to open a session. The Dialer fills in Term.
 	Hello() *pb.Hello
@@ -16,7 +16,7 @@ type Client interface {
 	Opened(s *Session, welcome *pb.Welcome)
 	// Received delivers messages in order. A StreamExpired may arrive before Opened.
 	Received(s *Session, messages []Message)
-	// Closed reports the end of a session for which Opened was called, unless the client itself closed it.
+	// Closed reports the end of a session for which Opened was called, unless the client itself closed the session.
 	Closed(s *Session, err error)
 }
 
@@ -28,7 +28,7 @@ type Dialer struct {
 
 	// Guarded by hub.mu.
 	closed   bool
-	session  *Session // the current session, welcomed or not
+	session  *Session // the current session, even before the Welcome
 	term     uint64   // the highest term of any Welcome
 	hint     string   // the leader named by the last NotLeader
 	tried    string   // the node of the last attempt
@@ -36,7 +36,7 @@ type Dialer struct {
 	retryAt  time.Time
 }
 
-// Dial opens a session to the leader of a group, and reopens it whenever it ends, until the Dialer is closed.
+// Dial opens a session to the leader of a group, and reconnects whenever the session ends, until the Dialer is closed.
 func (h *Hub) Dial(group uint32, client Client) *Dialer {
 	d := &Dialer{hub: h, group: group, client: client}
 	h.mu.Lock()
@@ -51,7 +51,7 @@ func (h *Hub) Dial(group uint32, client Client) *Dialer {
 	return d
 }
 
-// Close ends the session and stops dialing. No call to the client starts afterwards, but one may still be running.
+// Close ends the session and stops dialing. No call to the client starts afterwards, but an earlier call may still be running.
 func (d *Dialer) Close() {
 	h := d.hub
 	h.mu.Lock()
@@ -73,7 +73,7 @@ func (d *Dialer) maybeDial(now time.Time, networkChanged bool) time.Duration {
 		h.mu.Unlock()
 		return 0
 	}
-	// The hint from a NotLeader may be newer than the advertised address, so it comes first.
+	// Prefer the hint from a NotLeader, which may be newer than the advertised leader.
 	node, ok := d.hint, d.hint != ""
 	resolved, found := h.Resolve(d.group)
 	if !ok {
@@ -91,7 +91,7 @@ func (d *Dialer) maybeDial(now time.Time, networkChanged bool) time.Duration {
 		h.mu.Unlock()
 		return wait
 	}
-	d.hint = "" // a hint may be wrong, so it is used only once
+	d.hint = "" // use a hint only once, because it may be wrong
 	d.tried = node
 	term := d.term
 	h.mu.Unlock()
@@ -116,7 +116,7 @@ func (d *Dialer) maybeDial(now time.Time, networkChanged bool) time.Duration {
 	return 0
 }
 
-// checkLeader ends a client's session if the group's address has moved to another node since the session was opened.
+// checkLeader ends a client's session if another node has been advertised as the group's leader since the session was opened.
 func (s *Session) checkLeader() {
 	node, ok := s.hub.Resolve(s.group)
 	s.mu.Lock()
@@ -125,10 +125,11 @@ func (s *Session) checkLeader() {
 	case !ok:
 		// No leader is advertised. The session may still work, and times out otherwise.
 	case node == s.node:
-		// The address has caught up with the session's node, so any later change is a move.
+		// The advertisement has caught up with the session's node, so any later change means a new leader.
 		s.resolved = node
 	case node != s.resolved:
-		// A session that followed a hint differs from the address from the start. Only a change ends it.
+		// A session that followed a hint differs from the advertised leader from the start, so only a change of the advertised
+		// leader ends the session.
 		s.abortLocked(ErrMoved, ErrMoved.Error())
 	}
 }
@@ -149,7 +150,7 @@ func (h *Hub) removeDialed(s *Session, now time.Time, err error) {
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	d.session = nil // only now, so that Closed precedes the next session
+	d.session = nil // Clear the session only here, so that Client.Closed is called before the next session opens.
 	// A Welcome alone does not reset the backoff. Otherwise sessions that fail at once would be reopened in a tight
 	// loop.
 	if wasStable {
@@ -159,7 +160,8 @@ func (h *Hub) removeDialed(s *Session, now time.Time, err error) {
 	d.failures++
 }
 
-// backoff returns the delay after a number of consecutive failures: zero at first, then exponential with jitter.
+// backoff returns the delay after a number of consecutive failures. The delay is 0 at first, and then exponential with jitter: 25
+// to 50 ms after one failure, 50 to 100 ms after two, and 0.5 to 1 s after six or more.
 func (h *Hub) backoff(failures int) time.Duration {
 	if failures == 0 {
 		return 0
@@ -182,7 +184,8 @@ func (d *Dialer) receive(s *Session, messages []Message) {
 			s.endSilently(ErrNoLeader)
 			return
 		case *pb.StreamExpired:
-			// The leader sends this instead of Welcome. The client receives it although the session never opens.
+			// The leader sends StreamExpired instead of Welcome. Pass the message to the client, although the session never
+			// opens.
 		case *pb.Welcome:
 			if !d.acceptWelcome(s, m) {
 				return
@@ -199,8 +202,8 @@ func (d *Dialer) receive(s *Session, messages []Message) {
 	}
 }
 
-// acceptWelcome marks the session as welcomed. It ends the session instead if a higher term has been seen, because a
-// deposed leader may have stale state.
+// acceptWelcome marks the session as welcomed. If an earlier Welcome had a higher term, acceptWelcome ends the session instead,
+// because a deposed leader may have stale state.
 func (d *Dialer) acceptWelcome(s *Session, m *pb.Welcome) bool {
 	d.hub.mu.Lock()
 	stale := m.Term < d.term

@@ -70,12 +70,12 @@ type UnavailableError struct {
 
 func (e *UnavailableError) Error() string { return e.Text }
 
-// InfoReplaces is a key of Error.Info. It holds the address of the subscription that a pb.OpenRequest would replace.
+// InfoReplaces is the Error.Info key for the address of the subscription that a pb.OpenRequest would replace.
 const InfoReplaces = "replaces"
 
-// InfoDisplaces is a key of Error.Info. It holds the MayDisplace with which a pb.OpenRequest would succeed.
-// It reaches the router as store.InfoDisplaces.
+// InfoDisplaces is the Error.Info key for the value of MayDisplace with which a pb.OpenRequest would succeed. The router knows
+// the key as store.InfoDisplaces.
 const InfoDisplaces = "displaces"
 
-// InfoLowers is a key of Error.Info. It describes the limits that a pb.OpenRequest would lower. Clients see it.
+// InfoLowers is the Error.Info key for a description of the limits that a pb.OpenRequest would lower. Clients see this entry.
 const InfoLowers = "lowers"

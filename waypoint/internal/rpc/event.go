@@ -18,15 +18,17 @@ type Event struct {
 	// For max-age, Max is in seconds and Used is 0.
 	Limit     string
 	Max, Used uint64
-	Overflow  string // except for EventLimitCleared and for max-age: the overflow policy
+	Overflow  string // the overflow mode; empty for EventLimitCleared and for max-age
 
-	// For EventDropped: the messages dropped since the previous event, the same by cause, and the total ever dropped.
+	// For EventDropped: Messages counts the drops since the previous event, and Causes splits that count by cause. Both omit
+	// messages that the consumer rejected. TotalDropped includes rejected messages, and counts from the subscription's creation
+	// or last seek. A seek resets the count, and then adds the messages that the seek skipped.
 	Messages     uint64
 	Causes       map[string]uint64
 	TotalDropped uint64
 
-	// For EventHeld: the failing message. Messages is how many wait behind it, or for EventOutOfMemory, how many are in flight
-	// or passed over.
+	// For EventHeld: Seq is the failing message, and Messages counts the messages that wait behind Seq. For EventOutOfMemory,
+	// Messages counts the messages that are in flight or were skipped by dispatch.
 	Seq uint64
 
 	By     string // for EventCreated: "link", "operator" or "policy"
@@ -40,10 +42,11 @@ type EventKind string
 const (
 	EventLimitNear    EventKind = "limit-near"    // a drop-oldest queue is at 80% of max-messages or max-bytes
 	EventLimitReached EventKind = "limit-reached" // the backlog is at max-messages or max-bytes, or loses messages to max-age
-	EventLimitCleared EventKind = "limit-cleared" // the backlog is below 90% of both again, or has lost none for a while
+	// The backlog is below 90% of both size limits again, or has lost no message to max-age for a while.
+	EventLimitCleared EventKind = "limit-cleared"
 	EventDropped      EventKind = "dropped"
-	EventHeld         EventKind = "held"          // a failing message has held back later ones for a minute
-	EventOutOfMemory  EventKind = "out-of-memory" // the subscription has used up its share of the memory for dispatch
+	EventHeld         EventKind = "held"          // a failing message has blocked later messages for a minute
+	EventOutOfMemory  EventKind = "out-of-memory" // the subscription's share of the dispatch memory is used up
 	EventCreated      EventKind = "created"
 	EventRemoved      EventKind = "removed"
 	EventRestored     EventKind = "restored" // the subscription was undeleted

@@ -14,9 +14,9 @@ import (
 
 // framed is a message that is encoded by hand, inside a bytes field of pb.Packet.
 //
-// These are the messages that carry payloads or have an entry per AMQP message. Generated code would copy every payload
-// and allocate every entry, whereas these decoders alias the packet and allocate one slice per batch. New fields go at
-// the end of a frame: decoders ignore trailing bytes.
+// The messages that carry payloads or have an entry per AMQP message are framed. Generated code would copy every payload and
+// allocate every entry, whereas these decoders alias the packet and allocate one slice per batch. Add new fields at the end of a
+// frame, because older decoders ignore trailing bytes.
 type framed interface {
 	Message
 	field() protowire.Number
@@ -24,7 +24,7 @@ type framed interface {
 	decode(r *reader)
 }
 
-// Field numbers in pb.Packet. They are below 16, so their tags take one byte.
+// Field numbers in pb.Packet. The numbers are below 16, so that each tag takes one byte.
 const (
 	fieldPublishBatch protowire.Number = 6 + iota
 	fieldDeliver
@@ -79,9 +79,9 @@ func (m *PublishBatch) appendTo(b []byte) []byte {
 	for i := range m.Items {
 		v := &m.Items[i]
 		rareFlags := flag(v.Resumes, 1) | flag(v.DiscardUnmatched, 2) | flag(v.HasReceiver, 4) | flag(v.Origin != nil, 8) |
-			flag(v.DeadLetterOf != 0, 16) // they follow the user
-		// The user and the client are sent only when they change. The first flag byte has no bit left, so an item with
-		// a rare flag repeats the user to carry the second one.
+			flag(v.DeadLetterOf != 0, 16) // encoded after the user
+		// The user and the client are sent only when they change. The first flag byte has no free bit to announce rareFlags, so
+		// rareFlags always follows the user, and an item with a rare flag repeats the user.
 		namesUser := v.User != user || rareFlags != 0
 		b = appendUint(b, v.StreamSeq)
 		b = append(b, flag(v.Canceled, 1)|flag(v.ToQueue, 2)|flag(v.TargetSub != 0, 4)|flag(v.Key != nil, 8)|
@@ -369,8 +369,8 @@ func flag(set bool, bit byte) byte {
 // reader decodes the frames of one packet.
 type reader struct {
 	codec.Reader
-	// last is the previous string. Consecutive publishes and deliveries often have the same address, so reusing it saves
-	// an allocation per message.
+	// last is the previously decoded string. Consecutive publishes and deliveries often have the same address, so reusing the
+	// string saves an allocation per message.
 	last string
 }
 

@@ -19,17 +19,18 @@ import (
 type Config struct {
 	Network Network
 	Logger  *slog.Logger
-	// Authorize, if set, is called with each request and each Hello. Its error refuses the request or the session.
+	// Authorize, if set, is called with each request and each Hello. A non-nil result refuses the request or the session.
 	Authorize func(from string, m proto.Message) *Error
-	// IsEdge, if set, reports whether a node is an edge router that is not trusted. Its packets have a lower limit.
+	// IsEdge, if set, reports whether a node is an untrusted edge router. Packets from such a router are limited to BatchBytes,
+	// except for the results of calls.
 	IsEdge func(node string) bool
 	// Now returns the current time. The default is time.Now.
 	Now func() time.Time
-	// TimeScale divides pingInterval, sessionTimeout, stopTimeout and maxBackoff. It is for tests. Zero means 1.
+	// TimeScale speeds up tests by dividing pingInterval, sessionTimeout, stopTimeout and maxBackoff. Zero means 1.
 	TimeScale int
 }
 
-// AttemptTimeout is how long a call waits for one node before it retries. A later response never reaches the caller.
+// AttemptTimeout is how long a call waits for one node before retrying. A later response never reaches the caller.
 const AttemptTimeout = 5 * time.Second
 
 const (
@@ -45,10 +46,10 @@ func (h *Hub) scaled(d time.Duration) time.Duration {
 	return d / time.Duration(max(h.cfg.TimeScale, 1))
 }
 
-// Hub is a node's endpoint for all sessions and calls. The node's store client and its leaders share one Hub.
+// Hub is a node's endpoint for all sessions and calls. The node's store client and the node's leaders share one Hub.
 //
-// Packets arrive on the network's goroutines. The hub's own goroutine handles timeouts, dials, and reports ended sessions
-// to their owners, so that an owner is never called back from inside its own call to a Session.
+// Packets arrive on the network's goroutines. The hub's own goroutine handles timeouts, dials, and reports each ended session to
+// the session's owner (a Client or Server). An owner is therefore never called back while inside a call to a Session.
 type Hub struct {
 	cfg       Config
 	net       Network
@@ -65,12 +66,12 @@ type Hub struct {
 	changed           chan struct{} // closed and replaced when the network changes
 	changedSinceSweep bool
 	services          map[uint32]*Service    // by group
-	served            map[servedKey]*Session // the leaders' ends
+	served            map[servedKey]*Session // the sessions of this node's leaders
 	dialers           map[*Dialer]struct{}
-	dialed            map[uint64]*Session     // the client's ends, by ID
+	dialed            map[uint64]*Session     // the sessions of this node's client, by ID
 	handlers          map[uint32]Handler      // by group
 	calls             map[uint64]*pendingCall // by ID
-	probed            map[string]bool         // by node passed to Probe: whether there was progress since that call
+	probed            map[string]bool         // by node: whether there was progress since the last call to Probe
 }
 
 // servedKey identifies a session at the leader.
@@ -80,7 +81,7 @@ type servedKey struct {
 	id    uint64
 }
 
-// Open starts a hub. It registers the network's Receive and OnChange callbacks.
+// Open starts a hub, and registers the network's Receive and OnChange callbacks.
 func Open(cfg Config) (*Hub, error) {
 	if cfg.Network == nil || cfg.Logger == nil {
 		return nil, errors.New("rpc: Config.Network and Config.Logger are required")
@@ -133,7 +134,7 @@ func (h *Hub) Close() {
 	<-h.stopped
 }
 
-// ResetSessions ends the sessions that this node's leaders have with the nodes that match. Those nodes then open new ones.
+// ResetSessions ends the sessions of this node's leaders for which match returns true. The clients then reconnect.
 func (h *Hub) ResetSessions(match func(node string, group uint32) bool, reason string) {
 	h.mu.Lock()
 	sessions := slices.Collect(maps.Values(h.served))
@@ -151,7 +152,7 @@ func (h *Hub) Node() string { return h.net.Node() }
 // Resolve returns the node that the network believes to lead a group.
 func (h *Hub) Resolve(group uint32) (node string, ok bool) { return h.net.Resolve(Address(group)) }
 
-// addGroupLocked records that a group exists.
+// addGroupLocked records that a group exists, so that send uses the group's own link.
 func (h *Hub) addGroupLocked(group uint32) {
 	if group != NodeGroup {
 		h.maxGroup.Store(max(h.maxGroup.Load(), group))
@@ -167,7 +168,7 @@ func (h *Hub) send(node string, group uint32, packet []byte) bool {
 	return h.net.Send(node, group, packet)
 }
 
-// sessionsLocked returns all sessions, the leaders' ends first.
+// sessionsLocked returns all sessions, with the served sessions before the dialed sessions.
 func (h *Hub) sessionsLocked() []*Session {
 	return slices.AppendSeq(slices.Collect(maps.Values(h.served)), maps.Values(h.dialed))
 }
@@ -203,8 +204,8 @@ func (h *Hub) run() {
 func (h *Hub) sweep(now time.Time) time.Duration {
 	interval := h.scaled(pingInterval) / 2
 	next := tick.Next(now, interval).Sub(now)
-	// A late sweep means that this process was suspended or starved. The peers are not to blame for the silence, so their
-	// timeouts restart.
+	// A late sweep (over 2 s after the previous sweep) means that this process was suspended or starved of CPU. The peers did not
+	// cause the silence, so the session timeouts restart.
 	wasPaused := !h.lastSweep.IsZero() && now.Sub(h.lastSweep) > interval+h.scaled(sessionTimeout)/2
 	h.lastSweep = now
 	h.watchShards(now, wasPaused)
@@ -227,7 +228,7 @@ func (h *Hub) sweep(now time.Time) time.Duration {
 		if s.dir == toLeader && networkChanged {
 			s.checkLeader()
 		}
-		// A Session's methods never call the owner, so the sweep removes the ended sessions and reports them.
+		// A Session's methods never call the owner, so the sweep must remove and report the ended sessions.
 		switch err := s.failure(); {
 		case err == nil:
 		case s.dir == toLeader:

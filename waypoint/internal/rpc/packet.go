@@ -17,20 +17,21 @@ import (
 )
 
 const (
-	// BatchBytes is the size at which a session starts a new packet. Only a packet with a single message is larger.
-	// It leaves room for the router's headers in a frame of 64 KiB, so that the receiver does not have to join frames.
+	// BatchBytes is the size at which a session starts a new packet. Only a packet with a single message can be larger. The value
+	// leaves room for the router's headers in a frame of 64 KiB, so that the receiver does not have to reassemble a packet from
+	// several frames.
 	BatchBytes = 63 << 10
 	// MaxPacketBytes is the size of the largest packet that a receiver accepts.
 	MaxPacketBytes = 4 << 20
 )
 
-// Message is a pointer to one of the types that pb.Packet has a field for: a generated type from session.proto, or one
-// of the hand-framed types in messages.go.
+// Message is a pointer to any type that pb.Packet has a field for: a generated type from session.proto, or a hand-framed type
+// from messages.go.
 //
-// The payloads of a received message alias a packet. The receiver may retain them, but must not modify them.
+// The payloads of a received message alias a packet. The receiver may retain the payloads, but must not modify them.
 type Message interface {
-	// Reset clears the message. Generated types have this method, so requiring it makes the compiler reject most
-	// other values.
+	// Reset clears the message. Generated types already have this method. Message requires Reset so that the compiler rejects
+	// most values that are not messages.
 	Reset()
 }
 
@@ -72,8 +73,8 @@ func appendHeader(b []byte, h header) []byte {
 // setSeq fills in the sequence number of a packet that is ready to be sent.
 func setSeq(packet []byte, seq uint64) { binary.LittleEndian.PutUint64(packet[headerSize-8:], seq) }
 
-// parsePacket decodes a packet. An error wraps ErrMalformed or pb.ErrNewer, and comes with the header if that was
-// readable, so that the caller can end the session or fail the call. A valid packet may have no messages.
+// parsePacket decodes a packet. An error wraps ErrMalformed or pb.ErrNewer. If the header was readable, parsePacket returns the
+// header even with an error, so that the caller can end the session or fail the call. A valid packet may have no messages.
 func parsePacket(b []byte) (header, []Message, error) {
 	if len(b) < headerSize || len(b) > MaxPacketBytes {
 		return header{}, nil, fmt.Errorf("%w: size %d", ErrMalformed, len(b))
@@ -100,8 +101,8 @@ func parsePacket(b []byte) (header, []Message, error) {
 	return h, messages, err
 }
 
-// fieldOf and newMessage map message types to their fields in pb.Packet and back. They hold the generated types only;
-// framed types know their own fields.
+// fieldOf maps a message type to its field number in pb.Packet, and newMessage maps a field number to the type. Both hold only
+// generated types. Hand-framed types use framed.field and newFramed instead.
 var fieldOf, newMessage = func() (map[reflect.Type]protowire.Number, map[protowire.Number]protoreflect.MessageType) {
 	numbers, types := map[reflect.Type]protowire.Number{}, map[protowire.Number]protoreflect.MessageType{}
 	fields := (*pb.Packet)(nil).ProtoReflect().Descriptor().Fields()
@@ -118,10 +119,10 @@ var fieldOf, newMessage = func() (map[reflect.Type]protowire.Number, map[protowi
 	return numbers, types
 }()
 
-// appendMessage appends m as a field of pb.Packet. It fails if m is not a valid Message, has a string that is not valid
-// UTF-8, or cannot fit into a packet.
+// appendMessage appends m to b as a field of pb.Packet. It fails if m is not a valid Message, has a string that is not valid
+// UTF-8, or is too large for a packet.
 func appendMessage(b []byte, m Message) ([]byte, error) {
-	// The length is known last, so it is written as a varint padded to four bytes.
+	// The length precedes the message but is known only after encoding, so reserve four bytes for a padded varint.
 	var start int
 	if f, ok := m.(framed); ok {
 		b = append(b, byte(f.field()<<3)|byte(protowire.BytesType), 0, 0, 0, 0)
@@ -189,8 +190,8 @@ func parseMessages(b []byte) ([]Message, error) {
 	return messages, nil
 }
 
-// isResult reports whether a packet, which must have a header, holds only a pb.Response with a pb.NodeQueryResponse. Such a
-// packet does not expand when it is decoded, because the content of that response is a byte string.
+// isResult reports whether a packet holds only a pb.Response with a pb.NodeQueryResponse. Such a packet does not expand in memory
+// when decoded, because the content of that response is a byte string. The packet must be at least headerSize bytes long.
 func isResult(packet []byte) bool {
 	const fieldResponse, fieldType, fieldBody = 17, 1, 2
 	typeName := string(proto.MessageName(new(pb.NodeQueryResponse)))

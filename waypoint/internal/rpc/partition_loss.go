@@ -2,20 +2,20 @@ package rpc
 
 import "github.com/posthouse/posthouse/waypoint/internal/pb"
 
-// PartitionLoss counts the messages that bypassed a subscription because partitioned routers did not know of it yet. No
-// shard ever saw these messages, so meta stores the count, and the consumer receives it as part of its gap.
+// PartitionLoss counts the messages that bypassed a subscription because partitioned routers did not know of the subscription
+// yet. No shard ever saw these messages, so meta stores the count, and the consumer receives the count in its gap report.
 type PartitionLoss struct {
-	UpperBound   uint64 // upper bound on the messages, from the routers that have reported
-	PendingNodes uint64 // routers that have not reported
+	UpperBound   uint64 // UpperBound is the most messages that can have been lost at the routers that have reported.
+	PendingNodes uint64 // PendingNodes is the number of routers that have not reported yet.
 }
 
-// Exceeds reports whether l includes a loss that acked does not. A drop in Unknown alone is not a new loss.
+// Exceeds reports whether l includes a loss that acked does not. A decrease of PendingNodes alone is not a new loss.
 func (l PartitionLoss) Exceeds(acked PartitionLoss) bool {
 	return l.UpperBound > acked.UpperBound || l.PendingNodes > acked.PendingNodes
 }
 
-// Latest returns the more recent of two values for one subscription, whichever order they arrived in. Reports only
-// raise AtMost and lower Unknown.
+// Latest returns the more recent of two values for the same subscription, regardless of their order of arrival. This is possible
+// because a router's report can only raise UpperBound and lower PendingNodes.
 func (l PartitionLoss) Latest(other PartitionLoss) PartitionLoss {
 	if other.UpperBound > l.UpperBound || (other.UpperBound == l.UpperBound && other.PendingNodes < l.PendingNodes) {
 		return other

@@ -70,7 +70,7 @@ func (p Pressure) Proto() *pb.Pressure {
 	return &pb.Pressure{Level: uint32(p.Level), Reason: uint32(p.Reason), RetryAfterMs: p.RetryAfterMS, Nodes: p.Nodes}
 }
 
-// Refusal returns the refusal for a publish at LevelFull, without a condition.
+// Refusal returns the refusal for a publish at LevelFull. The field Condition is left empty.
 func (p Pressure) Refusal() *pb.Refusal {
 	return &pb.Refusal{Reason: uint32(p.Reason), RetryAfterMs: p.RetryAfterMS, Nodes: p.Nodes}
 }

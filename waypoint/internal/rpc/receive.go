@@ -11,8 +11,9 @@ import (
 // receive is the network's callback for an incoming packet.
 func (h *Hub) receive(from string, packet []byte) {
 	if len(packet) > BatchBytes && h.cfg.IsEdge != nil && h.cfg.IsEdge(from) && !isResult(packet) {
-		// A message of two bytes can decode into hundreds. An edge opens no sessions and its requests are small, so only its
-		// results, such as the list of its connections, need a large packet.
+		// Limit the memory that an edge can make this node allocate: a message of two bytes can decode into hundreds of bytes. An
+		// edge opens no sessions and sends only small requests, so only query results, such as the list of the edge's
+		// connections, need a large packet.
 		h.rejectPacket(from, header{}, fmt.Errorf("%w: an edge has sent %d bytes that are not a result", ErrMalformed, len(packet)))
 		return
 	}
@@ -33,8 +34,8 @@ func (h *Hub) receive(from string, packet []byte) {
 	}
 }
 
-// rejectPacket handles a packet that cannot be decoded. Its messages are lost, so the session that its header names
-// must end. A call of a newer version fails with an explanation instead of timing out.
+// rejectPacket handles a packet that cannot be decoded. The packet's messages are lost, so the session named in the header must
+// end. If the packet is a request or response of a newer version, the call fails with an explanation instead of timing out.
 func (h *Hub) rejectPacket(from string, hd header, err error) {
 	h.log.Error("cannot decode a packet from another waypoint", "node", from, "error", err)
 	h.mu.Lock()
@@ -48,7 +49,7 @@ func (h *Hub) rejectPacket(from string, hd header, err error) {
 	case hd.dir != call || !errors.Is(err, pb.ErrNewer):
 		// There is no session to end, and no newer version to explain. The packet is dropped.
 	case isResponse:
-		// The ID belongs to a call of this node. Fail that call with a permanent error, since a retry would not help.
+		// The packet responds to a call from this node. Fail that call with a permanent error, because a retry would not help.
 		h.completeCall(from, hd.session, &pb.Response{Refused: Errorf(amqp.ErrCondNotImplemented, "response %v", err).Proto()})
 	default:
 		h.send(from, hd.group, responsePacket(hd, nil, Errorf(amqp.ErrCondNotImplemented, "request %v", err)))
@@ -69,7 +70,7 @@ func (h *Hub) sessionLocked(from string, hd header) *Session {
 	return nil
 }
 
-// receiveSession passes the messages of a packet to their session, or opens a session if they start with Hello.
+// receiveSession passes the messages of a packet to their session, or opens a new session if the first message is Hello.
 func (h *Hub) receiveSession(from string, hd header, size int, messages []Message) {
 	h.mu.Lock()
 	s := h.sessionLocked(from, hd)
@@ -94,7 +95,8 @@ func (h *Hub) receiveSession(from string, hd header, size int, messages []Messag
 			return
 		}
 	}
-	// This node has restarted or has ended the session. A reset spares the peer the wait for its timeout.
+	// The session is unknown, because this node has restarted or has ended the session. Send a reset, so that the peer does not
+	// have to wait for sessionTimeout.
 	reverse := toLeader
 	if hd.dir == toLeader {
 		reverse = toClient
@@ -102,7 +104,7 @@ func (h *Hub) receiveSession(from string, hd header, size int, messages []Messag
 	h.sendReset(from, header{dir: reverse, group: hd.group, session: hd.session}, "unknown session")
 }
 
-// sendReset sends a SessionReset on a best-effort basis. If it is lost, the peer's session times out.
+// sendReset sends a SessionReset on a best-effort basis. If the reset is lost, the peer's session times out.
 func (h *Hub) sendReset(node string, hd header, reason string) {
 	if packet, err := newPacket(hd, &pb.SessionReset{Reason: reason}); err == nil {
 		h.send(node, hd.group, packet)

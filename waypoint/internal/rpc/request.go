@@ -22,37 +22,38 @@ const (
 const UntilResumed = math.MaxInt64
 
 const (
-	// MaxPeekMessages bounds the messages of one pb.PeekRequest or pb.RequeueRequest.
+	// MaxPeekMessages is the maximum number of messages for a pb.PeekRequest or pb.RequeueRequest.
 	MaxPeekMessages = 100
 	// MaxPeekBytes bounds the payload of a pb.PeekedMessage.
 	MaxPeekBytes = 16 << 10
-	// WholePeekBytes bounds all payloads in the response to a pb.PeekRequest with Whole.
+	// WholePeekBytes bounds the total size of the payloads in the response to a pb.PeekRequest that has Whole set.
 	WholePeekBytes = 1 << 20
-	// MaxDropGroups bounds the groups of a pb.ListDropsResponse.
+	// MaxDropGroups is the maximum number of groups in a pb.ListDropsResponse.
 	MaxDropGroups = 500
 )
 
-// Values of pb.PeekedMessage.State. They are visible to operators.
+// Values of pb.PeekedMessage.State. Operators see these strings.
 const (
 	MessageWaiting  = "waiting"   // not delivered yet
 	MessageInFlight = "in-flight" // delivered, or about to be
 	MessageDelayed  = "delayed"   // waiting for its delivery delay or its redelivery delay
-	MessageParked   = "parked"    // undeliverable to the current link, and waiting for another
+	MessageParked   = "parked"    // undeliverable to the current link, and waiting for another link
 	MessageMoving   = "moving"    // about to be dropped, dead-lettered or requeued
-	MessageLocked   = "locked"    // a transaction that is being committed settles it
+	MessageLocked   = "locked"    // settled by a transaction that is being committed
 	MessageDropped  = "dropped"   // in the drop log
-	MessageInDoubt  = "in-doubt"  // after a leader change, the consumer's node has not reported whether it has the message
+	MessageInDoubt  = "in-doubt"  // the consumer's node has not told the new leader whether it has the message
 
-	// Only a pb.Finding has these.
+	// The following states occur only in a pb.Finding.
 	MessageAcknowledged = "acknowledged"
-	MessageNotForIt     = "not-for-it" // it was never in the subscription's backlog
+	MessageNotForIt     = "not-for-it" // the message was never in the subscription's backlog
 	MessageUnknown      = "unknown"
-	// MessageMaybeSuperseded is one state, because superseded messages are only counted.
+	// MessageMaybeSuperseded means that the message was either acknowledged or superseded. The shard cannot tell which, because
+	// it keeps only a count of the superseded messages.
 	MessageMaybeSuperseded = "acknowledged-or-superseded"
 )
 
-// Limits decodes a limits field that is known to be valid: this process has encoded it, or the Hub or the decoder of a
-// command or record has checked it.
+// Limits decodes a limits field and ignores errors. The field must be known to be valid: either encoded by this process, or
+// checked by the Hub or by the decoder of a command or record.
 func Limits(encoded []byte) model.Limits {
 	limits, _ := model.DecodeLimits(encoded)
 	return limits

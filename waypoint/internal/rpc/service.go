@@ -4,15 +4,15 @@ import "github.com/posthouse/posthouse/waypoint/internal/pb"
 
 // Server is implemented by a leader to accept sessions.
 //
-// The calls for one session are serialized. They come from the network's or the hub's goroutine, never from inside a
-// call to this package, and must not block.
+// The callbacks for a session are serialized, and must not block. They run on the Network's or the Hub's goroutine, and never
+// inside a call to this package.
 type Server interface {
-	// Opened reports a new session. The server eventually sends Welcome or calls Session.Refuse. A node has one session
-	// per group at a time, so Closed has been called for its previous one.
+	// Opened reports a new session. The server must eventually send Welcome or call Session.Refuse. A node has at most one
+	// session per group, so Closed has already been called for the node's previous session.
 	Opened(s *Session, hello *pb.Hello)
 	// Received delivers messages in order. The server takes ownership of the slice and the messages.
 	Received(s *Session, messages []Message)
-	// Closed is the last call for a session. It is not called if the server itself closed or refused the session.
+	// Closed is the last callback for a session. It is not called if the server itself closed or refused the session.
 	Closed(s *Session, err error)
 }
 
@@ -43,8 +43,8 @@ func (h *Hub) Serve(group uint32, term uint64, server Server) *Service {
 	return svc
 }
 
-// Stop withdraws the group's address and resets the sessions, without calling Closed. No call to the server starts
-// afterwards, but one may still be running.
+// Stop withdraws the group's address and resets the sessions, without calling Server.Closed. No callback starts after Stop
+// returns, but an earlier callback may still be running.
 func (svc *Service) Stop() {
 	h := svc.hub
 	h.mu.Lock()
@@ -53,7 +53,7 @@ func (svc *Service) Stop() {
 		delete(h.services, svc.group)
 	}
 	h.mu.Unlock()
-	// If a later Serve has replaced this Service, the address belongs to the new one.
+	// If a later Serve has replaced svc, the address belongs to the new Service.
 	if current {
 		h.net.Withdraw(Address(svc.group))
 	}
@@ -80,8 +80,8 @@ func (h *Hub) removeServed(s *Session) {
 	}
 }
 
-// accept creates the leader's end of a new session. It first ends any older session of the same node and group, whose
-// SessionReset may have been lost.
+// accept creates the leader's end of a new session. It first ends any older session of the same node and group, because the
+// SessionReset for that session may have been lost.
 func (h *Hub) accept(from string, hd header, hello *pb.Hello, following []Message) {
 	s := newSession(h, from, hd.group, hd.session, toClient)
 	s.receivedSeq = hd.seq
@@ -118,7 +118,8 @@ func (h *Hub) accept(from string, hd header, hello *pb.Hello, following []Messag
 	}
 	s.callbackMu.Lock()
 	defer s.callbackMu.Unlock()
-	// The session is registered, so Service.Stop may have ended it by now. The server may also end it in Opened.
+	// The session is already registered, so a concurrent Service.Stop may have ended it. The server may also end the session in
+	// Opened.
 	if !s.Ended() {
 		svc.server.Opened(s, hello)
 	}

@@ -7,35 +7,35 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// Session is one end of a session. Its owner is a Server at the leader and a Client at the other end. Its methods are
+// Session is one end of a session. Its owner is a Server at the leader's end, and a Client at the client's end. The methods are
 // safe for concurrent use, never block and never call the owner.
 type Session struct {
-	// Data is for the owner, which sets it in Opened.
+	// Data holds the owner's state for the session. The owner sets Data in Opened.
 	Data any
 
 	hub     *Hub
 	node    string
 	group   uint32
 	id      uint64
-	dir     pb.Direction // of the packets that this end sends
+	dir     pb.Direction // the direction of the packets that this end sends
 	service *Service     // set at the leader's end
 	dialer  *Dialer      // set at the client's end
 
 	// callbackMu serializes calls to the owner. It is acquired before mu.
 	callbackMu       sync.Mutex
 	notified         bool         // the final call to the owner was made or skipped
-	receivedSeq      uint64       // of the last packet received
-	receivedPayloads payloadCache // client's end
+	receivedSeq      uint64       // the number of the last packet received
+	receivedPayloads payloadCache // used only at the client's end
 
 	mu           sync.Mutex
-	packet       *packetBuffer // under construction; nil if there is none
-	sentPayloads payloadCache  // leader's end
-	sentSeq      uint64        // of the last packet sent
+	packet       *packetBuffer // the packet under construction, or nil
+	sentPayloads payloadCache  // used only at the leader's end
+	sentSeq      uint64        // the number of the last packet sent
 	lastSent     time.Time
 	lastReceived time.Time
 	lastPing     time.Time
-	err          error // the reason for the end of the session; nil while it lasts
-	silent       bool  // the owner's Closed is not to be called
+	err          error // why the session ended; nil while the session is open
+	silent       bool  // do not call the owner's Closed
 	welcomed     bool  // client's end: Welcome has arrived
 	welcomedAt   time.Time
 	resolved     string // client's end: the node that the group's address resolved to when the session was opened
@@ -59,9 +59,9 @@ type packetBuffer struct{ b []byte }
 
 var packetBuffers = sync.Pool{New: func() any { return &packetBuffer{make([]byte, 0, 2*BatchBytes)} }}
 
-// Send adds m to the current packet, which is sent when it is full or on Flush. Send encodes m before it returns, so the
-// caller may reuse m; until then no other goroutine may use it. A message that cannot be encoded ends the session. Send
-// does nothing once the session has ended.
+// Send adds m to the current packet, which is sent when full or on Flush. Send encodes m before returning, so the caller may
+// reuse m afterwards. No other goroutine may use m during the call. A message that cannot be encoded ends the session. Send does
+// nothing once the session has ended.
 func (s *Session) Send(m Message) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -78,7 +78,8 @@ func (s *Session) Send(m Message) {
 			return
 		}
 		if len(packet) > BatchBytes && start > headerSize {
-			// m goes into the next packet. It is encoded again, because the flush may evict a payload that it refers to.
+			// m does not fit, and goes into the next packet. Encode m again, because the flush may evict a cached payload that
+			// the first encoding refers to.
 			s.packet.b = packet[:start]
 			s.flushLocked()
 			continue
@@ -86,22 +87,22 @@ func (s *Session) Send(m Message) {
 		s.packet.b = packet
 		s.sentPayloads.sent(m)
 		if len(packet) > BatchBytes {
-			// m is alone in the packet and exceeds the size by itself.
+			// m alone exceeds BatchBytes, so m gets a packet of its own.
 			s.flushLocked()
 		}
 		return
 	}
 }
 
-// Flush sends the current packet, if there is one.
+// Flush sends the current packet, if any.
 func (s *Session) Flush() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.flushLocked()
 }
 
-// flushLocked numbers the packet and sends it under one lock, so that a Ping or Pong that repeats the number cannot
-// overtake it.
+// flushLocked numbers and sends the current packet. Both steps happen under s.mu, so that a Ping or Pong that repeats the
+// sequence number cannot overtake the packet.
 func (s *Session) flushLocked() {
 	if s.packet == nil || s.err != nil {
 		return
@@ -118,7 +119,8 @@ func (s *Session) flushLocked() {
 	}
 }
 
-// Refuse sends NotLeader and ends the session. A Server calls it instead of sending Welcome. leader may be empty.
+// Refuse sends NotLeader and ends the session. A Server calls Refuse instead of sending Welcome. leader names the node that leads
+// the group, or is "" if unknown.
 func (s *Session) Refuse(leader string) {
 	s.mu.Lock()
 	s.packet = nil // the Dialer looks for NotLeader only at the start of a packet
@@ -154,8 +156,7 @@ func (s *Session) endSilently(err error) {
 	s.silent = true
 }
 
-// fail ends the session without notifying the peer. The owner is notified by notifyClosed, at the latest in the hub's
-// next sweep.
+// fail ends the session without notifying the peer. notifyClosed notifies the owner later, at the latest in the Hub's next sweep.
 func (s *Session) fail(err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -195,8 +196,8 @@ func (s *Session) sendKeepaliveLocked(m Message, now time.Time) {
 	}
 }
 
-// checkAlive ends the session if nothing has arrived for sessionTimeout. At the client's end it also pings when either
-// direction is idle, which keeps both ends from timing out.
+// checkAlive ends the session if nothing has arrived for sessionTimeout. At the client's end, checkAlive also sends a Ping when
+// either direction is idle, which keeps both ends from timing out.
 func (s *Session) checkAlive(now time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -207,7 +208,8 @@ func (s *Session) checkAlive(now time.Time) {
 		s.abortLocked(ErrTimeout, ErrTimeout.Error())
 		return
 	}
-	interval := s.hub.scaled(pingInterval) * 9 / 10 // a sweep can be less late than the one that sent the last ping
+	// The margin allows for jitter, because the sweep that sent the last Ping may have run later than scheduled.
+	interval := s.hub.scaled(pingInterval) * 9 / 10
 	idle := now.Sub(s.lastSent) >= interval || now.Sub(s.lastReceived) >= interval
 	if s.dir == toLeader && idle && now.Sub(s.lastPing) >= interval {
 		s.lastPing = now
@@ -225,7 +227,7 @@ func (s *Session) notifyClosed() {
 // notifyClosedLocked is notifyClosed for a caller that holds callbackMu.
 func (s *Session) notifyClosedLocked() {
 	s.mu.Lock()
-	// A Client never learns of a session that was not welcomed; its Dialer just retries.
+	// A Client never learns of a session that received no Welcome. The Dialer just retries.
 	neverOpened := s.dir == toLeader && !s.welcomed
 	silent := s.silent || neverOpened
 	err := s.err
@@ -244,7 +246,7 @@ func (s *Session) notifyClosedLocked() {
 	}
 }
 
-// receive processes the messages of the packet numbered seq, which has the given size.
+// receive processes the messages of the packet numbered seq. size is the packet's size in bytes.
 func (s *Session) receive(seq uint64, size int, messages []Message) {
 	s.callbackMu.Lock()
 	defer s.callbackMu.Unlock()
@@ -256,7 +258,7 @@ func (s *Session) receive(seq uint64, size int, messages []Message) {
 	if ended || s.notified {
 		return
 	}
-	// Resets and keepalives travel in packets of their own, which do not take a new sequence number.
+	// Resets and keepalives are sent in separate packets, which do not take a new sequence number.
 	switch m := messages[0].(type) {
 	case *pb.SessionReset:
 		s.hub.log.Debug("session reset by peer", "group", s.group, "node", s.node, "reason", m.Reason)

@@ -2,23 +2,25 @@ package rpc
 
 import "fmt"
 
-// Several subscriptions at one router often receive the same message. A session sends its payload once, and later
-// deliveries refer to it. Only this package sees the references: the leader passes every payload to Session.Send, and
-// the client receives every payload.
+// Several subscriptions at the same router often receive the same message. To save bandwidth, a session sends the payload once,
+// and later deliveries carry only the PayloadID. Only this package sees these references: the leader passes every payload to
+// Session.Send, and the client receives every payload. For example, a message of 10 KiB for 100 subscriptions at one router costs
+// 10 KiB of payload instead of 1,000 KiB.
 //
-// Both ends of a session have a payloadCache of the recent payloads that carried a PayloadID. They apply the same
-// operations to it in the same order, because a session delivers a prefix of its packets. So the leader knows what the
-// client has without acknowledgements or eviction messages. The cache ends with its session, so a lost packet or a new
-// leader needs no recovery. A subscription that lags behind the others by more than the cache gets its own copy.
+// Each end of a session has a payloadCache of the recent payloads that carried a PayloadID. Both ends apply the same operations
+// to their caches in the same order, because a session delivers a prefix of its packets. So the leader knows which payloads the
+// client has, without acknowledgements or eviction messages. The caches are discarded with the session, so a lost packet or a new
+// leader needs no recovery. If a subscription lags behind the others by more than the cache holds, the leader sends the payload
+// again.
 //
-// Listing several links in one Deliver would need no state, but works only for links that are at the same message and
-// have credit at the same instant.
+// The alternative of listing several links in one Deliver would need no state, but works only for links that are at the same
+// message and have credit at the same instant.
 
 const (
-	// MaxPayloadCacheBytes bounds pb.Hello.PayloadCacheBytes. Both ends reduce a larger value to it.
+	// MaxPayloadCacheBytes bounds pb.Hello.PayloadCacheBytes. Both ends clamp a larger value to this maximum.
 	MaxPayloadCacheBytes = 8 << 20
-	// payloadEntryBytes is charged for each entry. It is more than an entry takes, so that the leader, which has the
-	// entries without their payloads, needs only a fraction of the limit for each router.
+	// payloadEntryBytes is charged against the limit for each entry. The charge exceeds an entry's real size, so that the leader,
+	// which stores entries without payloads, uses only a fraction of the limit for each router.
 	payloadEntryBytes = 512
 )
 
@@ -28,7 +30,8 @@ type payloadKey struct {
 	part uint64 // 0 for a Deliver, and 1 + Offset for a TailChunk
 }
 
-// sharedPayload returns the key of m's payload and the field that holds it.
+// sharedPayload returns the key of m's payload, and a pointer to m's Payload field. It returns zero values for a type without
+// shared payloads.
 func sharedPayload(m Message) (payloadKey, *[]byte) {
 	switch m := m.(type) {
 	case *Deliver:
@@ -39,16 +42,16 @@ func sharedPayload(m Message) (payloadKey, *[]byte) {
 	return payloadKey{}, nil
 }
 
-// payloadCache holds the shared payloads of a session's most recent packets to the client. A received payload pins its
-// whole packet, so the limit applies to the sizes of packets and not of payloads. The zero value retains nothing beyond
-// the current packet.
+// payloadCache holds the shared payloads of a session's most recent packets to the client. A received payload keeps its whole
+// packet in memory, so the limit applies to the sizes of packets and not of payloads. The zero value retains nothing beyond the
+// current packet.
 type payloadCache struct {
 	limit   uint64
 	entries map[payloadKey]cachedPayload
-	order   []cachePosition // of entries, oldest first
+	order   []cachePosition // the keys of entries, oldest first
 
-	charged     uint64 // for all packets and entries so far
-	packetStart uint64 // charged before the current packet
+	charged     uint64 // the cumulative bytes charged for all packets and entries
+	packetStart uint64 // the value of charged when the current packet began
 }
 
 type cachedPayload struct {
@@ -61,8 +64,8 @@ type cachePosition struct {
 	packetStart uint64
 }
 
-// has reports whether the cache has a payload of the given size under key. The size of a chunk depends on the range
-// that was requested.
+// has reports whether the cache has a payload of the given size under key. The key alone is not enough, because the size of a
+// TailChunk depends on the range that was requested.
 func (c *payloadCache) has(key payloadKey, size int) bool {
 	p, ok := c.entries[key]
 	return ok && p.size == size
@@ -91,7 +94,7 @@ func (c *payloadCache) endPacket(size int) {
 	}
 }
 
-// encode appends m to the current packet, without its payload if the client has that. Once m is certain to stay in that
+// encode appends m to the current packet, and omits the payload if the client has it cached. Once m is certain to stay in that
 // packet, the caller must call sent.
 func (c *payloadCache) encode(packet []byte, m Message) ([]byte, error) {
 	if key, field := sharedPayload(m); key.id != 0 && c.has(key, len(*field)) {
@@ -110,7 +113,7 @@ func (c *payloadCache) sent(m Message) {
 	}
 }
 
-// received fills in the payloads that were omitted from the messages of a packet, and records the others.
+// received fills in the payloads that the leader omitted from the messages of a packet, and caches the other shared payloads.
 func (c *payloadCache) received(messages []Message, packetSize int) error {
 	for _, m := range messages {
 		switch key, field := sharedPayload(m); {
@@ -119,7 +122,7 @@ func (c *payloadCache) received(messages []Message, packetSize int) error {
 		case len(*field) > 0:
 			c.add(key, cachedPayload{len(*field), *field})
 		default:
-			// A shared payload is never empty, so the leader has omitted this one.
+			// A shared payload is never empty, so the leader has omitted this payload.
 			*field = c.entries[key].data
 			if *field == nil {
 				return fmt.Errorf("%w: %s refers to payload %d, which is not cached", ErrMalformed, Name(m), key.id)

@@ -6,47 +6,55 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// Values of pb.Stall.Reason, with the fields that each one uses. They appear in the admin API and in metrics.
+// Values of pb.Stall.Reason. A stall tells operators why a subscription's messages are not being delivered. Each comment names
+// the fields of pb.Stall that the reason uses. The values appear in the admin API and in metrics.
 const (
-	StallPaused         = "paused"          // an operator has paused delivery until Until
-	StallSuspended      = "suspended"       // a limit has suspended the subscription, which has dropped Count messages since
-	StallRefusing       = "rejecting"       // the backlog uses Count of Limit, so publishes are rejected
-	StallDropping       = "dropping"        // a limit is dropping messages, or has done so in the last minute
-	StallFull           = "full"            // the backlog uses Count of Limit, and has no room for a message of average size
-	StallPoison         = "poison"          // message Seq has failed Count times
-	StallEmpty          = "empty"           // there is nothing to deliver
-	StallNoMessagesYet  = "no-messages-yet" // no message has ever matched; the selector has recently rejected Count
-	StallNoConsumer     = "no-consumer"     // no consumer is attached
-	StallConsumerBusy   = "consumer-busy"   // the consumer grants no credit; Count messages are unacknowledged, the oldest is Seq
-	StallUnacked        = "unacknowledged"  // Count messages are in flight, the oldest is Seq; that is all, or max-in-flight (Limit)
-	StallHeld           = "held"            // Count messages wait behind failing ones, in Limit groups (0: in order); the first, Seq, since Since
-	StallMemory         = "memory"          // the subscription has its share, Size bytes, of the dispatch budget; Count messages are passed over
-	StallParked         = "parked"          // Count messages are undeliverable to this link
-	StallTooLarge       = "too-large"       // Count messages exceed a max-message-size: the oldest, Seq, has Size > Limit
-	StallUnselected     = "unselected"      // Count messages, the oldest is Seq, match no consumer's selector
-	StallReserved       = "reserved"        // Count messages, the oldest is Seq, wait for certain consumers (Detail)
+	StallPaused        = "paused"          // an operator has paused delivery until Until
+	StallSuspended     = "suspended"       // a limit has suspended the subscription; Count messages were dropped while suspended
+	StallRefusing      = "rejecting"       // the backlog uses Count of Limit, so publishes are rejected
+	StallDropping      = "dropping"        // a limit is dropping messages, or has done so in the last minute
+	StallFull          = "full"            // the backlog uses Count of Limit, and has no room for a message of average size
+	StallPoison        = "poison"          // message Seq has failed Count times
+	StallEmpty         = "empty"           // there is nothing to deliver
+	StallNoMessagesYet = "no-messages-yet" // no message has ever matched; the selector recently rejected Count messages
+	StallNoConsumer    = "no-consumer"     // no consumer is attached
+	StallConsumerBusy  = "consumer-busy"   // the consumer grants no credit; Count messages are unacknowledged, the oldest is Seq
+	// StallUnacked means that Count messages are in flight, of which Seq is the oldest, and that either nothing else can be sent
+	// or max-in-flight (Limit) is reached.
+	StallUnacked = "unacknowledged"
+	// StallHeld means that Count messages wait behind failing messages, in Limit message groups. Limit is 0 if the whole
+	// subscription is ordered. The first failing message, Seq, has been failing since Since.
+	StallHeld = "held"
+	// StallMemory means that the subscription uses its whole share (Size bytes) of the dispatch budget, and cannot read further
+	// ahead. Count messages that were read are still waiting.
+	StallMemory = "memory"
+	StallParked = "parked" // Count messages are undeliverable to this link
+	// StallTooLarge means that Count messages exceed a receiver's max-message-size (Limit). The oldest, Seq, has Size bytes.
+	StallTooLarge       = "too-large"
+	StallUnselected     = "unselected"      // no consumer's selector matches Count messages; the oldest is Seq
+	StallReserved       = "reserved"        // Count messages wait for particular consumers (see Detail); the oldest is Seq
 	StallAwaitingRouter = "awaiting-router" // a router has not yet reported its unacknowledged deliveries to a new leader
 	StallSlowReader     = "slow-reader"     // the delivery buffer of the consumer's node is full
-	StallSlowConsumer   = "slow-consumer"   // a consumer at Router holds Count messages, and Seq has been its oldest since Since
+	StallSlowConsumer   = "slow-consumer"   // a consumer at Router holds Count messages, and has not acknowledged Seq since Since
 	StallDeadLetters    = "dead-letters"    // the dead-letter address has refused Count messages since Since, because of Detail
-	StallBackoff        = "backoff"         // Count messages wait for their redelivery delay: the next, Seq, until Until
-	StallDelayed        = "delayed"         // Count messages are delayed: the next, Seq, until Until
+	StallBackoff        = "backoff"         // Count messages wait for their redelivery delay; the next, Seq, is due at Until
+	StallDelayed        = "delayed"         // Count messages have a delivery delay; the next, Seq, is due at Until
 	StallTransaction    = "transaction"     // transactions have locked Count messages; the oldest, Seq, waits for shard Detail since Since
 	StallNoQuorum       = "no-quorum"       // the shard or meta has no leader
-	StallDisk           = "disk"            // the disks are short, so the backlog may not grow
+	StallDisk           = "disk"            // disk space is low, so the backlog may not grow
 	StallNotQueue       = "not-a-queue"     // the policy no longer allows a queue at the address
 )
 
 // Values of pb.Stall.Detail.
 const (
-	DetailGroup    = "group"    // StallReserved: for the consumer that has their message group
-	DetailSelector = "selector" // StallReserved: for the consumers that have neither passed over nor refused them
-	DetailStandby  = "standby"  // StallUnselected and StallParked: other consumers stand by
+	DetailGroup    = "group"    // StallReserved: the messages wait for the consumer that owns their message group
+	DetailSelector = "selector" // StallReserved: the consumers that could take the messages have no credit or a full window
+	DetailStandby  = "standby"  // StallUnselected and StallParked: there are also standby consumers
 	DetailPartial  = "partial"  // StallUnacked: other messages are delayed or parked
-	DetailSuspects = "suspects" // StallUnacked: the messages of lost links go out one at a time
-	DetailHandover = "handover" // StallUnacked: the active consumer waits for the deliveries of its predecessor
+	DetailSuspects = "suspects" // StallUnacked: messages that may have crashed a consumer are retried one at a time
+	DetailHandover = "handover" // StallUnacked: the active consumer waits for its predecessor's deliveries to be settled
 	DetailOverdue  = "overdue"  // StallConsumerBusy: the router withholds credit after an ack-timeout
-	DetailClock    = "clock"    // StallDelayed: a clock jump is pending, so Count includes the messages that it would expire
+	DetailClock    = "clock"    // StallDelayed: a clock jump is pending, and Count includes the messages that the jump would expire
 )
 
 // StallReasons lists the reasons that a shard leader can report.
@@ -57,8 +65,8 @@ var StallReasons = []string{
 	StallUnselected, StallReserved, StallSlowConsumer, StallDropping, StallFull,
 }
 
-// IsLimitStall reports whether a reason says that a backlog is at a limit. A subscription has at most one such stall.
-// That stall comes first, and its Detail is the name of the limit's model.Cause.
+// IsLimitStall reports whether reason means that a backlog is at a limit. A subscription has at most one such stall. That stall
+// comes first in the list, and its Detail is the name of the limit's model.Cause.
 func IsLimitStall(reason string) bool {
 	return reason == StallSuspended || reason == StallRefusing || reason == StallDropping || reason == StallFull
 }

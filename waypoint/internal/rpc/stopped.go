@@ -9,16 +9,19 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// stopTimeout is how long a shard may have no leader before it counts as stopped. It outlasts an election.
+// stopTimeout is how long a shard may be without a leader before counting as stopped. The timeout is longer than an election
+// takes.
 const stopTimeout = 5 * time.Second
 
-// ShardWatch tells a stopped shard from one that is electing a leader. It is safe for concurrent use.
+// ShardWatch distinguishes a stopped shard from a shard that is only electing a leader. It is safe for concurrent use.
 //
-// Work normally waits for a leader, and meanwhile holds link credit, memory and workers. That costs nothing if all
-// groups have the same voters, because they stop together. A shard that is placed on some of the members can stop
-// alone, and its waiting work would then starve the other shards (G15). So all work for a stopped shard fails at once.
+// Work for a shard normally waits for a leader, and meanwhile holds link credit, memory and workers. That is harmless if all
+// groups have the same voters, because all groups then stop together. But a shard that is placed on only some members can stop
+// alone, and the waiting work would then starve the other shards (G15). So all work for a stopped shard fails at once.
 //
-// A placed shard is stopped once it has had no leader for stopTimeout while another group had one, and until it has one again.
+// A placed shard counts as stopped once it has had no leader for stopTimeout while another group had a leader, and until the
+// shard has a leader again. For example, if two of five members fail, a shard with replicas on both loses its quorum while meta
+// keeps serving. Requests for that shard wait during the first 5 s, and fail from then on.
 type ShardWatch struct {
 	mu     sync.Mutex
 	placed bool
@@ -31,18 +34,19 @@ type shardState struct {
 	isStable  bool // hasLeader has not changed for stopTimeout
 }
 
-// Shards returns the hub's watch of the shards that this node has dialed or handles.
+// Shards returns the ShardWatch for the shards that this node has dialed or handles.
 func (h *Hub) Shards() *ShardWatch { return &h.shards }
 
 // watchShards updates the ShardWatch from the network's routes.
 func (h *Hub) watchShards(now time.Time, wasPaused bool) {
 	lastShard := min(h.maxGroup.Load(), Slots)
-	// Meta is not the only witness: with half of the members down it has no quorum, but some shards still serve.
+	// Check the shards as well as meta: with half of the members down, meta has no quorum, but some shards still serve.
 	_, anyHasLeader := h.Resolve(MetaGroup)
 	for shard := uint32(1); shard <= lastShard && !anyHasLeader; shard++ {
 		_, anyHasLeader = h.Resolve(shard)
 	}
-	// Without any leader, the whole cluster or this node's network has failed. After a pause, the routes are out of date.
+	// If no group has a leader, the whole cluster or this node's network has failed. If this process was paused, the routes are
+	// out of date. Neither case shows that a particular shard has stopped.
 	inDoubt := !anyHasLeader || wasPaused
 	for shard := uint32(1); shard <= lastShard; shard++ {
 		_, hasLeader := h.Resolve(shard)
@@ -58,14 +62,14 @@ func (w *ShardWatch) observe(shard uint32, hasLeader, inDoubt bool, now time.Tim
 	case !known || s.hasLeader != hasLeader:
 		s = shardState{hasLeader: hasLeader, since: now}
 	case inDoubt:
-		s.since = now // a shard that is stopped already stays so
+		s.since = now // restarts the timeout; a shard that is already stopped stays stopped
 	case now.Sub(s.since) >= timeout:
 		s.isStable = true
 	}
 	w.shards[shard] = s
 }
 
-// SetPlaced records whether each shard is stored on only some of the members. Meta sends that with every lease.
+// SetPlaced records whether each shard is stored on only some of the members. Meta sends this flag with every lease.
 func (w *ShardWatch) SetPlaced(placed bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -87,7 +91,8 @@ func (w *ShardWatch) Stopped(group uint32) bool {
 	return w.placed && s.isStable && !s.hasLeader
 }
 
-// Steady reports whether a shard has had a leader for so long that every healthy node has a session with it.
+// Steady reports whether a shard has had a leader for stopTimeout, which is long enough for every healthy node to have opened a
+// session with the leader.
 func (w *ShardWatch) Steady(shard uint32) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -105,8 +110,8 @@ func (e *StoppedError) Error() string {
 // infoReason is the key in Error.Info that marks the result of StoppedError.Refusal.
 const infoReason = "reason"
 
-// Refusal returns the error with which meta answers a request that needs the shard, so that CallLeader does not retry
-// it.
+// Refusal returns the error with which meta answers a request that needs the stopped shard. CallLeader does not retry after this
+// error.
 func (e *StoppedError) Refusal() *Error {
 	refusal := Errorf(amqp.ErrCondInternalError, "%v", e)
 	refusal.Info = map[string]string{infoReason: model.ReasonNoQuorum.String()}
@@ -116,6 +121,5 @@ func (e *StoppedError) Refusal() *Error {
 // IsStopped reports whether e comes from StoppedError.Refusal.
 func (e *Error) IsStopped() bool { return e.Info[infoReason] == model.ReasonNoQuorum.String() }
 
-// UnlessStopped returns a Caller that is like the hub, but fails with a *StoppedError instead of waiting for a stopped
-// shard.
+// UnlessStopped returns a Caller that behaves like h, but fails with a *StoppedError instead of waiting for a stopped shard.
 func (h *Hub) UnlessStopped() Caller { return LeaderCaller{Hub: h, FailIfStopped: true} }

@@ -2,11 +2,12 @@ package rpc
 
 import "github.com/cespare/xxhash/v2"
 
-// Subscribers tells a router which durable subscriptions a stored address has, apart from histories and removed ones. A sole
-// one is named, because a forwarding rule must not take its own backlog for the way back for a subscriber.
+// Subscribers tells a router whether a stored address has no durable subscription, exactly one, or several. Histories and removed
+// subscriptions do not count. A sole subscription is identified by a hash of its name, because a forwarding rule must not count
+// the backlog of a rule in the opposite direction as a subscriber; see store.Store.WatchPattern.
 type Subscribers uint32
 
-// Any other value is a result of SoleSubscriber.
+// Special values of Subscribers. Any other value is a result of SoleSubscriber.
 const (
 	SeveralSubscribers Subscribers = 0
 	NoSubscribers      Subscribers = 1 << 30

@@ -18,7 +18,8 @@ const MaxTransactionPartBytes = 16 << 20
 // EncodePublishes returns the value of pb.TransactionPart.Publishes.
 func EncodePublishes(items []PublishItem) []byte { return (&PublishBatch{Items: items}).appendTo(nil) }
 
-// DecodePublishes reverses EncodePublishes. The items alias b. They are messages for all subscriptions.
+// DecodePublishes reverses EncodePublishes. The items alias b. Each item must be an ordinary message for all subscriptions, with
+// at most MaxInlineBytes of payload.
 func DecodePublishes(b []byte) ([]PublishItem, error) {
 	var m PublishBatch
 	var r reader
@@ -53,12 +54,13 @@ func DecodeTransactionPart(b []byte) (*pb.TransactionPart, []PublishItem, error)
 	return part, items, err
 }
 
-// CompareOutcomes is the order of pb.TransactionPart.Outcomes.
+// CompareOutcomes defines the order of pb.TransactionPart.Outcomes: by subscription, and then by sequence number.
 func CompareOutcomes(a, b *pb.TransactionOutcome) int {
 	return cmp.Or(cmp.Compare(a.Sub, b.Sub), cmp.Compare(a.Seq, b.Seq))
 }
 
-// FinishTransaction commits or aborts the prepared parts in all of shards, concurrently, and waits for the responses.
+// FinishTransaction commits or aborts the prepared parts of a transaction in all the given shards concurrently, and waits for the
+// responses.
 func FinishTransaction(ctx context.Context, c Caller, id *pb.TransactionID, shards []uint32, commit bool) error {
 	errs := make([]error, len(shards))
 	var wg sync.WaitGroup

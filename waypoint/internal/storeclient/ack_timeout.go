@@ -10,33 +10,38 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// The router enforces the ack-timeout, not the shard's leader: only the router knows when its consumer got a delivery,
-// and it keeps knowing across leader changes.
+// The router enforces the ack-timeout, not the shard's leader, because only the router knows when the consumer got a delivery,
+// and that knowledge survives a leader change.
 //
-// The timeout runs for the link's oldest unsettled delivery, from when it became the oldest. Timing every delivery from
-// when it was sent was rejected, because that fails the messages that merely wait in a healthy consumer's prefetch.
-// What a timeout means depends on what the consumer did meanwhile; see timeoutVerdict.
+// The timeout runs only for the link's oldest unsettled delivery, starting when that delivery became the oldest. Timing every
+// delivery from the moment of sending would fail messages that merely wait in a healthy consumer's prefetch. The effect of a
+// timeout depends on what the consumer did in the meantime; see timeoutVerdict.
 //
-// A consumer cannot be made to drop its prefetch. After its deliveries were taken back, it still works through the stale
-// copies, and would get to a new delivery only long after the timeout. So it is on probation: it has one delivery at a
-// time, whose timeouts count no failure, until it settles one in time. The link enforces that through the credit that
-// it gives the leader.
+// A consumer cannot be forced to discard its prefetch. After the link has taken deliveries back, the consumer still works through
+// the stale copies, and would reach a new delivery only long after the timeout. The link therefore puts the consumer on probation
+// until the consumer settles a delivery in time. On probation, the consumer has one delivery at a time, and a timeout counts no
+// failure. The link enforces this by limiting the leader's credit.
 //
-// If that one delivery times out too, the link is paused until the consumer has got to it. Sending another at each
-// timeout would fill a slow consumer's prefetch with copies faster than it works them off. The stale copies are not
-// wasted meanwhile, because accepting one still counts (G16).
+// If that single delivery also times out, the link pauses until the consumer has reached the delivery. Sending a new copy at each
+// timeout would fill a slow consumer's prefetch faster than the consumer empties it. The work on stale copies is not wasted,
+// because accepting a stale copy still acknowledges the message (G16).
 //
-// A silent consumer may instead be idle, because its handler never settles certain messages. Only another message can
-// tell. So while it has ignored just a few, the link probes instead of pausing: it holds back the copies of those, and
-// delivers the others one at a time (G14).
+// A silent consumer may instead be idle, because its handler never settles certain messages. Only a different message can
+// distinguish the two cases. So while the consumer has ignored at most maxIgnored messages, the link probes instead of pausing:
+// the link holds back new copies of the ignored messages, and delivers the other messages one at a time (G14).
+//
+// For example, with an ack-timeout of 30 s, a consumer prefetches 10 messages and hangs. At 30 s the link takes all 10 back,
+// counts a failure for the first message only, and delivers one message on probation. At 60 s that delivery times out too. The
+// link then pauses until the consumer settles that delivery, or has been silent for 10 × 30 s = 5 minutes.
 
 const (
-	// pauseTimeouts is after how many ack-timeouts of silence the link stops waiting for a stale copy, which the consumer
-	// may never settle. A consumer that is only slow then gets more copies, so this is generous.
+	// pauseTimeouts is the number of ack-timeouts of silence after which the link stops waiting for a stale copy, which the
+	// consumer may never settle. The value is generous, because a consumer that is merely slow then gets more copies.
 	pauseTimeouts = 10
-	// maxIgnored is how many messages a consumer may ignore and still be probed. A hung one delays as many.
+	// maxIgnored is the number of messages that a consumer may ignore and still be probed. Probing a hung consumer delays this
+	// many messages.
 	maxIgnored = 2
-	// maxExtension is how long after the start of its period a delivery can still be extended.
+	// maxExtension is how long after the start of the timedPeriod a delivery's timeout can still be extended.
 	maxExtension = 12 * time.Hour
 )
 
@@ -46,14 +51,16 @@ type ackTimeout struct {
 
 	limit       time.Duration // 0 if there is no timeout
 	probation   bool
-	awaitedCopy *delivery   // the stale copy whose outcome ends the pause; nil unless the link is paused or probes
-	ignoredSeqs []uint64    // the seqs taken back in this probation; nil once the consumer has proved to be at work on them
-	heldCopies  []*delivery // the copies of those that the leader has sent while the link probes
+	awaitedCopy *delivery // the stale copy whose outcome ends the pause; nil unless the link is paused or probes
+	// ignoredSeqs lists the seqs taken back in this probation. It is nil once the consumer has shown progress on the stale
+	// copies.
+	ignoredSeqs []uint64
+	heldCopies  []*delivery // copies of ignoredSeqs that the leader sent while the link probes
 	timer       *time.Timer
 
-	// timed holds the consumer's deliveries in the order in which it got them. The first is neither settled nor overdue.
+	// timed holds the consumer's deliveries in delivery order. The first entry is neither settled nor overdue.
 	timed []*delivery
-	// period is the time for which the first of timed has been the oldest, or for which a paused consumer has been silent.
+	// period measures how long timed[0] has been the oldest delivery, or how long a paused consumer has been silent.
 	period timedPeriod
 }
 
@@ -64,20 +71,23 @@ type timedPeriod struct {
 	settledOther bool          // the consumer has settled or extended a later delivery
 }
 
-// timeoutVerdict says what follows from the state of the oldest delivery.
+// timeoutVerdict is the result of checking the oldest delivery against the ack-timeout.
 type timeoutVerdict uint8
 
 const (
 	inTime timeoutVerdict = iota
-	// messageIsStuck: the consumer has settled others. Only the oldest is taken back, and counts a failure.
+	// messageIsStuck means that the consumer has settled other deliveries. Only the oldest delivery is taken back, and counts a
+	// failure.
 	messageIsStuck
-	// consumerIsStuck: it has settled nothing. All are taken back, the oldest counts a failure, and a probation starts.
+	// consumerIsStuck means that the consumer has settled nothing. All deliveries are taken back, the oldest counts a failure,
+	// and a probation starts.
 	consumerIsStuck
-	// consumerIsBehind: it is on probation. The delivery is taken back uncounted, and the link pauses or probes.
+	// consumerIsBehind means that the consumer is already on probation. The delivery is taken back without counting a failure,
+	// and the link pauses or probes.
 	consumerIsBehind
 )
 
-// setLimit applies a new ack-timeout. If there was none before, it runs from now for the deliveries in unacked.
+// setLimit applies a new ack-timeout. If the link had no timeout before, timing starts now for the deliveries in unacked.
 func (a *ackTimeout) setLimit(limit time.Duration, unacked map[uint64]*delivery) {
 	before := a.limit
 	a.limit = max(limit, 0)
@@ -86,7 +96,7 @@ func (a *ackTimeout) setLimit(limit time.Duration, unacked map[uint64]*delivery)
 	case a.limit == 0:
 		a.stop()
 	case before == 0:
-		// Nothing was timed so far, so rebuild the order in which the consumer got its deliveries.
+		// Nothing was timed so far, so rebuild the delivery order.
 		for _, d := range unacked {
 			if d.delivered && isTimed(d) {
 				a.timed = append(a.timed, d)
@@ -96,7 +106,7 @@ func (a *ackTimeout) setLimit(limit time.Duration, unacked map[uint64]*delivery)
 		a.restart()
 		a.arm()
 	default:
-		// Only the length has changed. The current period keeps its start.
+		// Only the length of the timeout has changed. The current period continues.
 		a.arm()
 	}
 }
@@ -118,11 +128,11 @@ func (a *ackTimeout) add(d *delivery, unacked int) {
 		return
 	}
 	if len(a.timed) > 64 && len(a.timed) > 2*unacked {
-		// Settled entries pile up behind one that stays unsettled.
+		// Remove the settled entries, which accumulate behind a delivery that stays unsettled.
 		a.timed = slices.DeleteFunc(a.timed, func(d *delivery) bool { return !isTimed(d) })
 	}
 	a.timed = append(a.timed, d)
-	// Only the oldest delivery is timed. A later one waits until advance reaches it.
+	// Only the oldest delivery is timed. A later delivery is timed when advance reaches it.
 	if len(a.timed) == 1 {
 		a.restart()
 		a.arm()
@@ -151,9 +161,10 @@ func (a *ackTimeout) noteLateOutcome() {
 	case a.isOnlyWaiting():
 		a.period.start = time.Now()
 	case a.probation:
-		// The period keeps running, so that the message does not wait behind all of the stale copies.
+		// The period keeps running, so that the message on probation times out instead of waiting behind all of the stale copies.
 	default:
-		// That delivery was ahead of the timed ones in the consumer's prefetch, as after a seek or an edge's failover.
+		// The settled delivery was ahead of the timed deliveries in the consumer's prefetch, as happens after a seek or an edge's
+		// failover.
 		a.restart()
 	}
 }
@@ -167,7 +178,7 @@ func (a *ackTimeout) advance() {
 		a.timed[0] = nil
 		a.timed = a.timed[1:]
 	}
-	a.restart() // the timer fires early, and check sets it again
+	a.restart() // the timer will fire early, and check will rearm it
 }
 
 func (a *ackTimeout) restart() {
@@ -180,7 +191,8 @@ func (a *ackTimeout) restart() {
 	}
 }
 
-// extend gives d a whole timeout from now, if it is the oldest delivery. The time of the others has not begun.
+// extend restarts the timeout of d if d is the oldest delivery. The timeout of a later delivery has not started, so extending a
+// later delivery only counts as a sign of progress.
 func (a *ackTimeout) extend(d *delivery) {
 	if len(a.timed) > 0 && a.timed[0] == d {
 		a.period.extension = min(time.Since(a.period.start), maxExtension)
@@ -195,7 +207,7 @@ func (a *ackTimeout) isProbing() bool {
 
 func (a *ackTimeout) isPaused() bool { return a.awaitedCopy != nil && !a.isProbing() }
 
-// isOnlyWaiting reports whether the period measures the wait for a stale copy, and no delivery.
+// isOnlyWaiting reports whether the period measures the wait for a stale copy, instead of timing a delivery.
 func (a *ackTimeout) isOnlyWaiting() bool { return a.awaitedCopy != nil && len(a.timed) == 0 }
 
 func (a *ackTimeout) remaining() time.Duration {
@@ -208,7 +220,7 @@ func (a *ackTimeout) remaining() time.Duration {
 
 // arm sets the timer to the end of the period.
 func (a *ackTimeout) arm() {
-	wait := min(a.remaining(), a.limit) // held copies are due after one timeout
+	wait := min(a.remaining(), a.limit) // check for held copies after each ack-timeout
 	switch {
 	case len(a.timed) == 0 && a.awaitedCopy == nil:
 	case a.timer == nil:
@@ -218,7 +230,7 @@ func (a *ackTimeout) arm() {
 	}
 }
 
-// check judges the oldest delivery. It marks the deliveries that must be taken back as overdue, and returns them.
+// check returns the verdict on the oldest delivery, and the deliveries that must be taken back, which it marks as overdue.
 func (a *ackTimeout) check() (verdict timeoutVerdict, overdue []*delivery) {
 	if a.isOnlyWaiting() && a.remaining() <= 0 {
 		a.endProbation()
@@ -233,7 +245,7 @@ func (a *ackTimeout) check() (verdict timeoutVerdict, overdue []*delivery) {
 		// The timer was set for an earlier period.
 		return inTime, nil
 	case oldest.tail != nil && oldest.tail.read > a.period.tailRead:
-		// The consumer cannot settle a large message that it is still receiving.
+		// The consumer is still receiving this large message, and so cannot settle it yet.
 		a.restart()
 		return inTime, nil
 	case a.probation:
@@ -241,7 +253,7 @@ func (a *ackTimeout) check() (verdict timeoutVerdict, overdue []*delivery) {
 		a.awaitedCopy = oldest
 		a.period = timedPeriod{start: time.Now()}
 	case a.period.settledOther:
-		// The consumer works, so the fault lies with this one message.
+		// The consumer is making progress, so the fault lies with this message.
 		oldest.overdue = true
 		a.advance()
 		return messageIsStuck, []*delivery{oldest}
@@ -254,8 +266,8 @@ func (a *ackTimeout) check() (verdict timeoutVerdict, overdue []*delivery) {
 		if isTimed(d) {
 			d.overdue = true
 			d.probation = true
-			// The later deliveries only waited in the prefetch. On probation, even the oldest may wait behind stale
-			// copies.
+			// The later deliveries count no failure, because they only waited in the prefetch. On probation, even the oldest
+			// delivery may have waited behind stale copies.
 			d.uncounted = d != oldest || a.probation
 			overdue = append(overdue, d)
 			if isSilent && len(a.ignoredSeqs) <= maxIgnored && !slices.Contains(a.ignoredSeqs, d.seq) {
@@ -298,7 +310,7 @@ func (s *subscription) checkAckTimeout() {
 		s.returnWaiting()
 	}
 	if s.req.Queue || s.isShared() {
-		s.returnHeldCopies() // another consumer may want them by now
+		s.returnHeldCopies() // another consumer may be ready for the held messages
 	}
 	s.shard.markDirty(s) // the leader's credit depends on the probation
 	if verdict != inTime {
@@ -306,7 +318,7 @@ func (s *subscription) checkAckTimeout() {
 	}
 }
 
-// returnHeldCopies returns the copies that the link has held back while it probed.
+// returnHeldCopies releases to the leader the copies that the link held back while probing.
 func (s *subscription) returnHeldCopies() {
 	for _, d := range s.ackTimeout.heldCopies {
 		if d.outcome == nil {
@@ -316,7 +328,8 @@ func (s *subscription) returnHeldCopies() {
 	s.ackTimeout.heldCopies = nil
 }
 
-// returnWaiting returns the deliveries that the consumer has not got yet. They use none of its credit.
+// returnWaiting releases to the leader the deliveries that the consumer has not received yet. These deliveries do not count
+// against the consumer's credit.
 func (s *subscription) returnWaiting() {
 	for _, d := range s.deliveries.waiting {
 		s.releaseUndelivered(d)
@@ -364,6 +377,6 @@ func (s *subscription) Extend(h store.Handle) {
 	if d := s.deliveries.unsettled(h); d != nil {
 		s.ackTimeout.extend(d)
 	} else {
-		s.ackTimeout.noteLateOutcome() // the consumer is at work on a stale copy
+		s.ackTimeout.noteLateOutcome() // the consumer is working on a stale copy
 	}
 }

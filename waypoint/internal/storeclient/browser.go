@@ -20,11 +20,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// browser is the store.Subscription of a link that reads a queue without consuming. It asks the shard's leader for one
-// page of the backlog after another, and evaluates the selector itself. Outcomes change nothing.
+// browser is the store.Subscription of a link that reads a queue without consuming. The browser requests the backlog from the
+// shard's leader page by page, and evaluates the selector locally. Outcomes have no effect on the queue.
 //
-// One goroutine, run, does all requests and callbacks. It asks for a page or a chunk only when the previous one has left
-// the router's memory.
+// A single goroutine, run, makes all requests and callbacks. It requests a page, or a chunk of a large message, only after the
+// previous page or chunk has left the router's memory.
 type browser struct {
 	memory   *deliveryAccount
 	client   *Client
@@ -39,37 +39,40 @@ type browser struct {
 	sub      uint64
 	selector *selector.Selector // may be nil
 	next     uint64             // the first seq that has not been examined
-	pause    time.Duration      // the last one at the end of the backlog, or 0 if there were messages since
+	pause    time.Duration      // the last polling delay, or 0 if messages have arrived since
 
 	mu        sync.Mutex
 	limit     uint64 // the consumer's credit, in deliveries since the link began
 	delivered uint64
 	drain     bool
-	flows     uint64 // calls of Credit
+	flows     uint64 // number of calls to Credit
 	unsettled int
-	settled   []store.Handle // to be reported
-	bytes     int64          // of the delivery memory
+	settled   []store.Handle // not yet reported to Consumer.Settled
+	bytes     int64          // delivery memory that the browser holds
 	freed     uint64         // number of releases, which shows progress
 	tail      *browsedTail   // of the latest large message; may be nil
 }
 
 const (
-	// A browser with credit asks for new messages at the end of the backlog. The pause doubles each time that there are none.
+	// At the end of the backlog, a browser with credit polls for new messages. The pause doubles after each empty poll: 5, 10, 20
+	// ms and so on, up to 500 ms.
 	minBrowsePause = 5 * time.Millisecond
 	maxBrowsePause = 500 * time.Millisecond
-	// browseReserve is the memory that a request reserves for its response.
+	// browseReserve is the memory that a request reserves for the response: 1.5 MiB.
 	browseReserve = 3 << 19
-	// browsePage is the most messages that a request asks for.
+	// browsePage is the maximum number of messages in a page.
 	browsePage = 512
-	// maxBrowseUnsettled bounds the deliveries that a browser has not settled.
+	// maxBrowseUnsettled bounds the unsettled deliveries of a browser.
 	maxBrowseUnsettled = 10_000
 )
 
-// browserSlots bounds the work of browsers (G15). Credit does not: a user may have many, and a selector may match nothing.
+// browserSlots bounds the work that browsers cause (G15). Credit is not a sufficient bound, because a user may have many
+// browsers, and a selector that matches nothing uses no credit.
 type browserSlots struct {
-	// requests allows one page or chunk at a time for each user and shard. A shard without a leader thus holds up no other.
+	// requests allows one request for a page or chunk at a time, per user and shard. A shard without a leader therefore does not
+	// block the browsers of other shards.
 	requests account.Slots
-	// selectors allows evaluations on half of the cores. Users take turns, one message each.
+	// selectors limits the evaluation of selectors to half of the cores. Users are served round-robin, one message at a time.
 	selectors account.Slots
 }
 
@@ -90,7 +93,7 @@ func (c *Client) browse(req store.SubscribeRequest, consumer store.Consumer) sto
 
 func (b *browser) run() {
 	defer b.cancel()
-	// An error refuses the attach, or ends the link once the attach has been answered.
+	// Before the attach is answered, an error refuses the attach. Afterward, an error ends the link.
 	end := b.consumer.Refused
 	err := b.open()
 	if err == nil {
@@ -118,7 +121,7 @@ func (b *browser) open() error {
 			return amqp.Errorf(amqp.ErrCondInvalidField, "invalid selector %.200q: %v", text, err)
 		}
 	}
-	// true ignores a cached success, which may name a queue that has since been removed.
+	// The argument true bypasses the cached result, which may refer to a queue that has since been removed.
 	call := b.client.openQueue(store.QueueRequest{Address: b.req.Source.Address, User: b.req.Owner}, true)
 	select {
 	case <-call.done:
@@ -172,15 +175,15 @@ func (b *browser) step() error {
 	case drain:
 		b.completeDrain(flows)
 	default:
-		// The leader does not announce new messages to a browser, so poll. A drain must not wait for the pause.
+		// The leader does not announce new messages to a browser, so poll. A drain interrupts the pause.
 		b.pause = min(max(2*b.pause, minBrowsePause), maxBrowsePause)
 		return b.await(b.pause, func() bool { return b.drain })
 	}
 	return nil
 }
 
-// deliverPage fetches the next page and delivers from it, without waiting for the consumer. It stops after a large message,
-// and returns its tail. atEnd reports that the whole backlog has been examined.
+// deliverPage fetches the next page and delivers the page's messages, without waiting for the consumer. It stops after a large
+// message, and returns that message's tail. atEnd reports that the whole backlog has been examined.
 func (b *browser) deliverPage(credit uint64) (tail *browsedTail, atEnd bool, err error) {
 	endTurn, err := b.takeTurn()
 	if err != nil {
@@ -220,7 +223,8 @@ func (b *browser) deliverPage(credit uint64) (tail *browsedTail, atEnd bool, err
 	return nil, page.AtEnd, nil
 }
 
-// selects applies the selector, if there is one, in the user's turn. It fails if the link is detached.
+// selects reports whether m matches the selector, if any. It waits for a slot in browserSlots.selectors, and fails if the link is
+// detached.
 func (b *browser) selects(m *pb.BrowsedMessage) (bool, error) {
 	if b.selector == nil {
 		return true, nil
@@ -235,8 +239,9 @@ func (b *browser) selects(m *pb.BrowsedMessage) (bool, error) {
 	return malformed == nil && b.selector.Match(&s), nil
 }
 
-// await waits until ready, which it calls with mu held, returns true, or for a timeout that is not 0. Meanwhile it reports
-// settlements. It fails if the link is detached, or holds scarce memory without reading.
+// await waits until ready returns true, or until a nonzero timeout expires. ready is called with b.mu held. While waiting, await
+// reports settlements to the consumer. The call fails if the link is detached, or if memory is scarce and the consumer holds
+// memory without reading.
 func (b *browser) await(timeout time.Duration, ready func() bool) error {
 	timer := time.NewTicker(cmp.Or(timeout, stuckTimeout))
 	defer timer.Stop()
@@ -276,14 +281,15 @@ func (b *browser) await(timeout time.Duration, ready func() bool) error {
 	return b.ctx.Err()
 }
 
-// takeTurn waits until the browser may make a request, and reserves memory for the response, whose size is unknown.
-// The caller charges what it keeps of the response, and then calls end.
+// takeTurn waits until the browser may make a request, and reserves memory for the response, whose size is unknown. The caller
+// must charge the memory that it retains from the response, and then call end.
 func (b *browser) takeTurn() (end func(), err error) {
 	release, err := b.client.browsers.requests.Acquire(b.ctx, fmt.Sprint(b.shard, "/", b.req.Owner))
 	if err != nil {
 		return nil, err
 	}
-	// Browsers leave half of the memory to consumers. Only the one whose turn it is polls, so they cannot all proceed at once.
+	// Browsers leave half of the memory to consumers. Only the browser that holds the slot polls, so the waiting browsers cannot
+	// all proceed at once.
 	for b.memory.scarce() {
 		if err := b.await(20*time.Millisecond, func() bool { return false }); err != nil {
 			release()
@@ -297,14 +303,14 @@ func (b *browser) takeTurn() (end func(), err error) {
 	}, nil
 }
 
-// request asks the shard's leader. It must be the browser's turn.
+// request sends req to the shard's leader. The caller must have called takeTurn.
 func (b *browser) request(req *pb.BrowseRequest) (*pb.BrowseResponse, error) {
 	c := b.client
 	ctx, cancel := context.WithTimeout(b.ctx, c.cfg.OpenTimeout)
 	defer cancel()
 	req.Sub = b.sub
 	req.Address = b.req.Source.Address
-	// A browser that detaches keeps its user's turn until the leader has read the page.
+	// A browser that detaches keeps the user's slot until the leader has read the page.
 	leader := rpc.LeaderCaller{Hub: c.cfg.Hub, OutlastCancel: true}
 	response, err := rpc.Call[*pb.BrowseResponse](ctx, leader, b.shard, req)
 	refused, ok := errors.AsType[*rpc.Error](err)
@@ -320,7 +326,8 @@ func (b *browser) request(req *pb.BrowseRequest) (*pb.BrowseResponse, error) {
 	return nil, c.amqpError(req, err)
 }
 
-// deliver gives a message to the consumer, unless there is no credit. The caller must fill the tail of a large message.
+// deliver gives a message to the consumer, unless there is no credit. For a large message, the caller must call fill on the
+// returned tail.
 func (b *browser) deliver(m *pb.BrowsedMessage) (tail *browsedTail, delivered bool) {
 	size := int64(len(m.Payload) + len(m.Annotations))
 	d := store.Delivery{
@@ -367,7 +374,8 @@ func (b *browser) free(n int64) {
 	tick.Wake(b.changed)
 }
 
-// completeDrain uses up the credit, unless it has changed since the given number of flows.
+// completeDrain discards the remaining credit and reports the drain to the consumer. It does nothing if Credit was called after
+// the caller read flows.
 func (b *browser) completeDrain(flows uint64) {
 	b.mu.Lock()
 	current := b.flows == flows
@@ -400,13 +408,13 @@ func (b *browser) Outcome(h store.Handle, _ amqp.DeliveryState) {
 	tail := b.tail
 	b.mu.Unlock()
 	if tail != nil && tail.seq == h.Seq {
-		// The consumer may settle before it has read the tail. fill must not wait for it to read more.
+		// The consumer may settle before reading the whole tail. Close the tail, so that fill does not wait for further reads.
 		tail.Close()
 	}
 	tick.Wake(b.changed)
 }
 
-// Oversized implements store.Subscription. The browser does not see the message.
+// Oversized implements store.Subscription. The browser skips the message.
 func (b *browser) Oversized(h store.Handle, _, _ uint64) { b.Outcome(h, nil) }
 
 // Unseen does nothing, because a browser reports no gaps.
@@ -415,7 +423,7 @@ func (b *browser) Unseen(store.Handle) {}
 // LateOutcome does nothing, because a browser has no ack-timeout.
 func (b *browser) LateOutcome(store.Handle, amqp.DeliveryState) {}
 
-// Extend does nothing, for the same reason.
+// Extend does nothing, because a browser has no ack-timeout.
 func (b *browser) Extend(store.Handle) {}
 
 // Detach implements store.Subscription.
@@ -427,7 +435,7 @@ func (b *browser) Detach(_ store.DetachInfo, done func(*amqp.Error)) {
 // ParentEnded implements store.Subscription.
 func (b *browser) ParentEnded(store.EndEvent) {}
 
-// browsedTail is the store.DeliveryTail of a large message that is browsed. The browser's lock guards its fields.
+// browsedTail is the store.DeliveryTail of a large message that is browsed. The fields are guarded by browser.mu.
 type browsedTail struct {
 	browser    *browser
 	seq, size  uint64
@@ -437,7 +445,8 @@ type browsedTail struct {
 	onReadable func()
 }
 
-// fill fetches the chunks as the consumer reads them. If the message is deleted meanwhile, its delivery is aborted.
+// fill fetches the tail chunk by chunk, at the pace of the consumer's reads. If the message is deleted in the meantime, the
+// delivery is aborted.
 func (t *browsedTail) fill() error {
 	b := t.browser
 	for offset := uint64(0); offset < t.size; {
@@ -457,7 +466,7 @@ func (t *browsedTail) fill() error {
 		b.mu.Lock()
 		readable := t.onReadable
 		b.mu.Unlock()
-		// A closed tail also wakes its reader, whose next Read fails.
+		// The reader is also woken for a closed tail, so that the next Read fails.
 		if readable != nil {
 			readable()
 		}
@@ -469,7 +478,7 @@ func (t *browsedTail) fill() error {
 	return nil
 }
 
-// fetch makes the chunk at offset available to Read, and returns its size.
+// fetch makes the chunk at offset available to Read, and returns the chunk's size.
 func (t *browsedTail) fetch(offset uint64) (int, error) {
 	b := t.browser
 	endTurn, err := b.takeTurn()
@@ -503,7 +512,7 @@ func (t *browsedTail) Read(p []byte) (int, error) {
 		return n, io.EOF
 	}
 	if n > 0 && len(t.chunk) == 0 {
-		// fill waits for this before it fetches the next chunk.
+		// fill waits until the chunk is empty before fetching the next chunk.
 		tick.Wake(b.changed)
 	}
 	return n, nil

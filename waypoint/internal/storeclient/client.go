@@ -28,7 +28,7 @@ type Client struct {
 	detachReports detachReports
 	queues        queueOpener
 	linkWorkers   *userWorkers
-	queueLinks    atomic.Uint64 // number of queue links so far; it supplies their generations
+	queueLinks    atomic.Uint64 // number of queue links so far, used as each link's generation
 	uploadBudget  uploadBudget
 	notices       noticeSlots
 	browsers      *browserSlots
@@ -55,7 +55,7 @@ func (c *callback) call() {
 	}
 }
 
-// New starts a client, which immediately dials the leaders of meta and the shards. Close it before closing the hub.
+// New starts a client, which immediately dials the leaders of meta and the shards. Close the client before closing the hub.
 func New(cfg Config) (*Client, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -77,7 +77,7 @@ func New(cfg Config) (*Client, error) {
 	first := &addressTable{shards: new([rpc.Slots]*shard)}
 	first.setPolicy(&policy)
 	c.lease.restore(first)
-	// This shard map is a guess until meta sends the real one. It lets the sessions with the leaders open early.
+	// This shard map is a guess until meta sends the real map. The guess lets the sessions with the leaders open early.
 	for i := range first.shards {
 		first.shards[i] = c.shardOf(1 + uint32(i)%cfg.Shards)
 	}
@@ -94,8 +94,8 @@ func New(cfg Config) (*Client, error) {
 	return c, nil
 }
 
-// Close stops the client. Publishes that were sent but not answered complete as store.Unknown, unsent ones are
-// rejected, and pending detaches complete. Uncommitted outcomes are lost, so call Drain first.
+// Close stops the client. Publishes that were sent but not answered complete as store.Unknown, unsent publishes are rejected, and
+// pending detaches complete. Uncommitted outcomes are lost, so call Drain first.
 func (c *Client) Close() {
 	c.mu.Lock()
 	wasClosed := c.closed
@@ -117,7 +117,7 @@ func (c *Client) Close() {
 	c.wg.Wait()
 	c.lease.file.close()
 	c.lease.loss.close()
-	// The shards' goroutines have exited, so this goroutine completes their remaining work.
+	// The shards' goroutines have exited, so this goroutine completes the remaining work.
 	for _, s := range shards {
 		s.close()
 	}
@@ -126,8 +126,8 @@ func (c *Client) Close() {
 	}
 }
 
-// Drain waits until every publish and transaction is answered and every detach is committed, or until ctx is done.
-// It does not wait for a stopped shard, but returns an *rpc.StoppedError if one has work left.
+// Drain waits until every publish and transaction is answered and every detach is committed, or until ctx is done. It does not
+// wait for stopped shards, but returns an *rpc.StoppedError if a stopped shard has work left.
 func (c *Client) Drain(ctx context.Context) error {
 	t := time.NewTicker(20 * time.Millisecond)
 	defer t.Stop()
@@ -158,9 +158,11 @@ func (c *Client) Admit(address string) store.Admission {
 	if in == noInterest && t.matchesPattern(address) {
 		in = subscriptionInterest
 	}
-	// The policy declares a queue here, but the table does not list it: it was not created yet, or was removed.
+	// needsQueue means that the policy declares a queue at this address, but the table does not list the queue, because the queue
+	// has not been created yet or was removed.
 	needsQueue := in != queueInterest && t.declaresQueue(address)
-	// A table from the configuration lists no addresses, so any may be durable. One from disk does list them.
+	// A table from the configuration lists no addresses, so any address may be durable. A table loaded from disk does list the
+	// durable addresses.
 	mayBeDurable := t.origin == fromConfig || in != noInterest || needsQueue
 	if t.origin != fromMeta && mayBeDurable {
 		// The address is or may be durable, and meta has not sent the shard map yet.
@@ -172,15 +174,16 @@ func (c *Client) Admit(address string) store.Admission {
 	if in == boundInterest {
 		return store.Admission{Kind: store.Reject, Err: errQueueBound}
 	}
-	// A removed queue rejects publishes, unless the policy declares it. Then it is created again.
+	// A removed queue rejects publishes, unless the policy declares the queue, in which case the queue is created again.
 	if in == tombstoneInterest && !needsQueue {
 		return store.Admission{Kind: store.Reject, Err: errQueueRemoved}
 	}
-	// A known durable address needs no lease, because its shard decides what is stored.
+	// A known durable address needs no lease, because the shard decides what is stored.
 	if in != noInterest && !needsQueue {
 		return t.admit(address)
 	}
-	// The table lacks the address, or its declared queue. Only a valid lease proves that the table is complete (G2).
+	// The table lacks the address, or the queue that the policy declares. Only a valid lease proves that the table is complete
+	// (G2).
 	if int64(c.cfg.Clock()) < l.expiry.Load() {
 		if l.table.Load() != t {
 			return c.Admit(address) // the lease may have come with the newer table, and says nothing about t
@@ -190,19 +193,19 @@ func (c *Client) Admit(address string) store.Admission {
 		}
 		return store.Admission{Kind: store.Direct}
 	}
-	// A lease may be about to arrive: the router is starting or waking, or no tick has seen the expiry yet.
+	// A lease may be about to arrive: the mode is starting or waking, or lease.tick has not noticed the expiry yet.
 	if l.currentMode() != partitioned {
 		return store.Admission{Kind: store.Wait}
 	}
 	if needsQueue {
 		return t.admit(address) // meta is unreachable, but the shard knows whether the queue exists
 	}
-	// The router is partitioned, and the address may have gained a subscription that it does not know of. The grace
-	// period lets publishes outlast an election in meta.
+	// The router is partitioned, and the address may have gained a subscription that the router does not know about. The grace
+	// period lets publishes wait out an election in meta.
 	grace := max(time.Duration(l.graceEnd.Load())-c.cfg.Clock(), 0)
 	switch {
 	case t.policy.For(address).Isolated != model.IsolatedRefuse:
-		// Live subscribers get the message, and CountPartitioned records it for the gap reports.
+		// Live subscribers get the message, and CountPartitioned counts the message for the gap reports.
 		return store.Admission{Kind: store.Direct, Partitioned: true, Err: errNoSubscriber, Timeout: grace}
 	case grace > 0:
 		return store.Admission{Kind: store.Wait}
@@ -220,7 +223,7 @@ func (t *addressTable) admit(address string) store.Admission {
 	return a
 }
 
-// admit applies the shard's refusals and the bounds of its publish stream.
+// admit checks a publish against the shard's refusals and the bounds of the publish stream.
 func (s *shard) admit(address string) store.Admission {
 	if s.stopped.Load() {
 		return store.Admission{Kind: store.Reject, Err: s.errStopped}
@@ -266,7 +269,8 @@ func (c *Client) Publish(p store.Publish) {
 	s.publish(&p, noLease)
 }
 
-// route returns the shard of a publish, and whether it was chosen without a lease. It completes p.Type.
+// route returns the shard for a publish, and whether the shard was chosen without a valid lease. It sets p.Type if the address is
+// a queue.
 func (c *Client) route(p *store.Publish) (s *shard, noLease bool) {
 	// The lease is checked first, because a new lease says nothing about a table that was loaded before it.
 	noLease = int64(c.cfg.Clock()) >= c.lease.expiry.Load()
@@ -277,7 +281,7 @@ func (c *Client) route(p *store.Publish) (s *shard, noLease bool) {
 	return t.shardOf(p.Address), noLease
 }
 
-// shardOf returns the shard with the given ID, and starts it on first use.
+// shardOf returns the shard with the given ID, and starts the shard on first use.
 func (c *Client) shardOf(id uint32) *shard {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -286,7 +290,7 @@ func (c *Client) shardOf(id uint32) *shard {
 		s = newShard(c, id)
 		c.shards[id] = s
 		if c.closed {
-			// The shard is never started. It only rejects publishes.
+			// The client is closed, so the shard is never started and only rejects publishes.
 			s.closed = true
 			return s
 		}
@@ -351,7 +355,7 @@ func unavailable() *amqp.Error {
 	return e
 }
 
-// toAMQP returns the AMQP error that err wraps, or else reports err as an internal error. It returns nil for nil.
+// toAMQP returns the AMQP error that err wraps, or else converts err to an internal error. It returns nil if err is nil.
 func toAMQP(err error) (e *amqp.Error) {
 	if err != nil && !errors.As(err, &e) {
 		e = amqp.Errorf(amqp.ErrCondInternalError, "%v", err)

@@ -5,27 +5,30 @@ import (
 	"time"
 )
 
-// Clock returns the time since an arbitrary origin. It never runs backward, and keeps running while the process is
-// stopped or the machine sleeps. It is read for every publish, so it must be fast.
+// Clock returns the time since an arbitrary origin. A Clock never runs backward, and keeps running while the process is stopped
+// or the machine sleeps. Every publish reads the Clock, so the call must be fast.
 type Clock func() time.Duration
 
-// monotonic returns a Clock that may stop while the machine sleeps, for systems that have no better one.
+// monotonic returns a Clock that may stop while the machine sleeps. It is the fallback for systems without a boot clock.
 func monotonic() Clock {
 	start := time.Now()
 	return func() time.Duration { return time.Since(start) }
 }
 
-// sleepClock rereads the boot clock when its last reading is older than maxBootReadingAge, or when the wall clock and the
-// monotonic clock have diverged by more than maxClockSkew since then.
+// sleepClock rereads the boot clock when the last reading is older than maxBootReadingAge, or when the wall clock and the
+// monotonic clock have diverged by more than maxClockSkew since that reading.
 const (
 	maxBootReadingAge = 50 * time.Millisecond
 	maxClockSkew      = 5 * time.Millisecond
 )
 
-// sleepClock returns a Clock that is as accurate as boot and almost as cheap as fast. The boot clock includes sleep but
-// costs a system call, up to a microsecond. It is therefore cached, and reread when the wall clock moves away from the
-// monotonic clock, as it does during sleep. A sleep goes unnoticed only if the wall clock is set back by the same
-// amount within the same few milliseconds.
+// sleepClock returns a Clock that is as accurate as the boot function and almost as cheap as the fast function. The boot clock
+// includes sleep, but costs a system call of up to a microsecond. sleepClock therefore caches the boot clock's offset from the
+// monotonic clock. It rereads the offset after maxBootReadingAge, and whenever the wall clock diverges from the monotonic clock,
+// as happens during sleep. For example, a sleep of 10 s advances only the wall clock. The divergence exceeds maxClockSkew (5 ms),
+// so the next call rereads the offset, and the result includes the 10 s.
+//
+// A sleep goes unnoticed only if the wall clock is set back by the same amount within the same few milliseconds.
 func sleepClock(fast func() (mono, wall time.Duration), boot func() time.Duration) Clock {
 	type reading struct {
 		mono       time.Duration
@@ -39,8 +42,8 @@ func sleepClock(fast func() (mono, wall time.Duration), boot func() time.Duratio
 			mono, wall := fast()
 			r := &reading{mono: mono, wallOffset: wall - mono, bootOffset: boot() - mono}
 			if before != nil {
-				// Preemption between the two readings inflates the offset. Never lower it again, or the clock would run
-				// backward.
+				// Preemption between the two readings inflates the offset. Never lower the offset afterward, or the clock would
+				// run backward.
 				r.bootOffset = max(r.bootOffset, before.bootOffset)
 			}
 			if last.CompareAndSwap(before, r) {

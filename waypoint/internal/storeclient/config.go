@@ -15,17 +15,18 @@ import (
 )
 
 const (
-	// publishTimeout is how long a sent publish waits for its result before that becomes store.Unknown.
+	// publishTimeout is how long a sent publish waits for a result before completing as store.Unknown.
 	publishTimeout = 30 * time.Second
 	// detachTimeout bounds how long a detach waits for earlier outcomes to be committed.
 	detachTimeout = 5 * time.Second
-	// startupGrace is how long publishes wait for the first lease before the router counts as partitioned. resumeGrace
-	// is the same after the process was suspended; it is shorter, because the address table is more recent then.
+	// startupGrace is how long publishes wait for the first lease before the router counts as partitioned. resumeGrace is the
+	// corresponding wait after the process was suspended. resumeGrace is shorter, because the address table is more recent in
+	// that case.
 	startupGrace = 10 * time.Second
 	resumeGrace  = time.Second
 )
 
-// Config configures a Client. Hub, Logger and Shards are required; other zero fields take their defaults.
+// Config configures a Client. Hub, Logger and Shards are required. Any other field that is zero takes a default.
 type Config struct {
 	Hub        *rpc.Hub
 	Logger     *slog.Logger
@@ -35,45 +36,46 @@ type Config struct {
 	// process; the default is the time in nanoseconds.
 	Router      string
 	Incarnation uint64
-	// Dir is the existing directory in which the router persists what it needs after a restart without a quorum.
-	// If it is empty, nothing is persisted.
+	// Dir is an existing directory, in which the router persists the state that it needs after a restart without a quorum. If Dir
+	// is empty, nothing is persisted.
 	Dir string
 	// Shards is the number of shards to assume until meta sends the shard map.
 	Shards uint32
 	// Policy applies until meta sends the cluster's policy.
 	Policy model.Policy
-	// Guard receives the users, roles and grants, from meta or from the persisted table. The default is one that nothing reads.
+	// Guard receives the users, roles and grants, from meta or from the persisted table. The default is a private Guard that
+	// nothing reads.
 	Guard *auth.Guard
 	// Clock measures the lease. The default is BootClock.
 	Clock Clock
 
-	// StreamMessages and StreamBytes bound each publish stream. At either bound, Admit makes publishers wait until a
-	// quarter is free again. The defaults are 8192 and 16 MiB.
+	// StreamMessages and StreamBytes bound each publish stream. At either bound, Admit makes publishers wait until a quarter of
+	// the stream is free again. The defaults are 8192 and 16 MiB.
 	StreamMessages int
 	StreamBytes    int64
 	// UploadBytes bounds the buffered tails of large publishes, over all shards. The default is 8 MiB.
 	UploadBytes int64
-	// LeaderTimeout is how long a publish waits for a leader of its shard, or of meta, before it is rejected. The
+	// LeaderTimeout is how long a publish waits for a leader of the shard, or of meta, before the publish is rejected. The
 	// default is 5 s.
 	LeaderTimeout time.Duration
 
-	// MaxDedupMessages caps the deduplication window at what a shard can remember per producer. By default there is no
-	// cap.
+	// MaxDedupMessages caps the deduplication window at the number of messages that a shard can remember per producer. By default
+	// there is no cap.
 	MaxDedupMessages uint64
 
 	// DeliveryWindow bounds the delivery bytes in transit from one shard. The default is 8 MiB.
 	DeliveryWindow int64
-	// PayloadCacheBytes bounds the recent packets from one shard that are retained so that a payload is sent once for
-	// all subscriptions. The default is rpc.MaxPayloadCacheBytes.
+	// PayloadCacheBytes bounds the cache of recent packets from one shard, which lets the leader send a payload once for all
+	// subscriptions. The default is rpc.MaxPayloadCacheBytes.
 	PayloadCacheBytes int64
-	// LinkDeliveryBytes and DeliveryBytes bound the unreleased payloads of one link and of all links; see
-	// deliveryMemory. By default all have 64 MiB, and one has an eighth of that, up to 4 MiB.
+	// LinkDeliveryBytes and DeliveryBytes bound the unreleased payloads of one link and of all links; see deliveryMemory.
+	// DeliveryBytes defaults to 64 MiB. LinkDeliveryBytes defaults to an eighth of DeliveryBytes, but at most 4 MiB.
 	LinkDeliveryBytes, DeliveryBytes int64
 	// OpenTimeout bounds the opening, lookup or deletion of a subscription. The default is 30 s.
 	OpenTimeout time.Duration
 	// MaxLossAddresses bounds the addresses that are counted separately during a partition. The default is 1024.
 	MaxLossAddresses int
-	// TimeScale divides the default of LeaderTimeout. It is for tests. Zero means 1.
+	// TimeScale divides the default of LeaderTimeout, for tests. Zero means 1.
 	TimeScale int
 }
 

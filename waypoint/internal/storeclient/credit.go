@@ -2,17 +2,20 @@ package storeclient
 
 import "github.com/posthouse/posthouse/waypoint/internal/rpc"
 
-// Credit is counted twice. The consumer's side (consumerCredit) counts from the start of the link, and
-// survives leader changes. The leader's side (leaderSession) restarts with each session. send derives the second from
-// the first, capped by the link's memory, so the leader cannot use credit that the router has no room for.
+// A link counts credit twice. The consumer's credit (consumerCredit) counts from the start of the link, and survives leader
+// changes. The leader's credit (leaderSession) restarts with each session. send derives the leader's credit from the consumer's,
+// capped by the link's memory, so that the leader cannot send more than the router has room for.
+//
+// For example, a consumer grants 1,000 credits, the link has 4 MiB free, and messages average 64 KiB. The leader gets 64 credits,
+// and 936 are deferred. If the consumer releases the payloads promptly, refill tops the credit up after 32 deliveries.
 
 // consumerCredit is the consumer's credit, in deliveries since the link began. It is guarded by subscription.mu.
 type consumerCredit struct {
-	limit     uint64 // the leader may send limit - received more
+	limit     uint64 // the leader may send (limit - received) more deliveries
 	requested uint64 // the limit that the consumer gave; a drain lowers only limit
 	received  uint64 // deliveries received from the leader
 	delivered uint64 // deliveries given to the consumer
-	deferred  uint64 // the part of the credit that memory did not allow
+	deferred  uint64 // credit withheld from the leader for lack of memory
 	drain     bool
 }
 
@@ -23,47 +26,49 @@ func (c *consumerCredit) set(limit uint64, drain bool) {
 	c.drain = drain
 }
 
-// isUsedUp reports whether the deliveries that were received take all of the credit.
+// isUsedUp reports whether the received deliveries consume all of the credit.
 func (c *consumerCredit) isUsedUp() bool { return c.limit <= c.received }
 
-// mayDeliver reports whether the consumer has credit for another of the deliveries that were received.
+// mayDeliver reports whether the consumer has credit for another received delivery.
 func (c *consumerCredit) mayDeliver() bool { return c.delivered < c.limit }
 
-// discardUnused gives up the unused credit, as a drain does.
+// discardUnused discards the unused credit, as a drain does.
 func (c *consumerCredit) discardUnused() { c.limit = c.received }
 
-// refill passes on withheld credit once the leader has used half of what memory allows, which avoids a message per
-// delivery.
+// refill grants deferred credit to the leader once the leader's unused credit has fallen to half of the link's capacity. Waiting
+// until then avoids a credit message for each delivery.
 func (s *subscription) refill() {
 	if s.credit.deferred > 0 && s.phase < deleting && s.capacity() >= 2*s.leader.unusedCredit() {
 		s.shard.markDirty(s)
 	}
 }
 
-// capacity returns how many more deliveries fit in the link's memory. It is at least 1 while the link holds and owes
-// nothing, unless its user is withheld.
+// capacity returns how many more deliveries fit in the link's memory. The result is at least 1 if the link has no payloads and no
+// unsettled deliveries, unless the user's deliveries are withheld or the ack-timeout has paused the link.
 func (s *subscription) capacity() uint64 {
 	cfg := &s.client.cfg
 	switch {
 	case s.usage.bytes >= cfg.LinkDeliveryBytes, s.isThrottled():
 		return 0
 	case s.creditThrottle.shortOfRecords, s.ackTimeout.probation:
-		// The link is not restrained, so it has nothing unsettled and may have one delivery.
+		// The link is not throttled, so it has no unsettled delivery and may receive one.
 		return 1
 	case !s.memory.scarce():
-		// Credit counts messages, so estimate how many fit. At least one does, or large messages would stall the link.
+		// Credit counts messages, so estimate how many fit. Allow at least one message, or large messages would stall the link.
 		return uint64(max((cfg.LinkDeliveryBytes-s.usage.bytes)/max(s.usage.avgSize, minAvgSize), 1))
 	case s.usage.bytes > 0:
-		// Memory is scarce, so the link gets its next message only after it has released the previous one.
+		// Memory is scarce, so the link gets the next message only after the previous message has been released.
 		return 0
 	}
 	return 1
 }
 
-// isThrottled reports whether the link's deliveries are paused because of what it or all of its user's links hold.
+// isThrottled reports whether the link must receive no deliveries, because of the ack-timeout, or because of the memory and
+// records that the link or the link's user holds.
 func (s *subscription) isThrottled() bool {
 	if s.ackTimeout.probation && len(s.deliveries.unacked) > len(s.ackTimeout.heldCopies) {
-		// Waiting for the commit of the outcomes also lets the deliveries that were in transit arrive first.
+		// On probation, the link has one delivery at a time. A delivery stays in unacked until its outcome is committed, and
+		// waiting for that commit also lets the deliveries that were in transit arrive first.
 		return true
 	}
 	return s.ackTimeout.isPaused() || s.creditThrottle.withheld || (s.creditThrottle.shortOfRecords && s.usage.records > 0)
@@ -76,7 +81,7 @@ func (s *subscription) creditForLeader() uint64 {
 		return 0
 	}
 	n, capacity := s.credit.limit-s.credit.received, s.capacity()
-	// If memory holds back some of the credit, refill passes it on later.
+	// refill grants the deferred credit later, when memory allows.
 	s.credit.deferred = n - min(n, capacity)
 	return min(n, capacity)
 }
@@ -104,7 +109,7 @@ func (s *subscription) Credit(seen uint64, n uint32, drain bool) {
 	}
 }
 
-// abandonDrain answers a drain while the shard has no leader: no message is available, so the credit is used up.
+// abandonDrain completes a drain while the shard has no leader. No message is available, so the unused credit is discarded.
 func (s *subscription) abandonDrain() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -118,14 +123,15 @@ func (s *subscription) abandonDrainLocked() {
 	}
 }
 
-// handleDrained processes the leader's report that it has nothing more to send, which uses up the credit through limit.
+// handleDrained processes the leader's report that there is nothing more to send. The report consumes the leader's credit up to
+// limit.
 func (s *subscription) handleDrained(session *rpc.Session, limit uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.leader.session != session || s.phase >= deleting {
 		return
 	}
-	// If the leader has used all of its credit, it may have more messages, for which it lacked credit.
+	// A leader that has used all of its credit may still have messages to send.
 	idle := s.leader.used < limit
 	s.leader.used = max(s.leader.used, limit)
 	answersCurrentDrain := s.credit.drain && s.leader.draining && limit == s.leader.allowed

@@ -11,33 +11,40 @@ import (
 
 // Deferred publishes (G15).
 //
-// All users of a router share its publish stream, and only the leader knows what a message costs. When a publisher has used
-// up its turn, the leader refuses its items with model.ReasonDeferred (leader/work/work.go). The client then moves all of
-// that publisher's entries to a lane, from which they enter the stream again a few at a time. The publisher only waits.
-// A broker rule waits for room in a full backlog in the same way (leader/ingest/broker.go).
+// All users of a router share one publish stream per shard, and only the leader knows what a message costs. When a publisher has
+// used up its share of the leader's work, the leader refuses the publisher's items with model.ReasonDeferred
+// (leader/work/work.go). The client then moves all of that publisher's entries to a deferralBuffer, from which the entries
+// reenter the stream a few at a time. The publisher sees only a delay. A broker rule waits for room in a full backlog in the same
+// way (leader/ingest/broker.go).
+//
+// For example, of 500 deferred entries, at first only 32 may be in the stream at a time. This window grows by 1 for every 8
+// results, and is halved if the publisher is deferred again. With the default bounds, Admit blocks the publisher while more than
+// 2,048 entries or 4 MiB wait in the buffer.
 //
 // Invariants:
 //
-//   - No moved entry is stored under its old number. The session that deferred one defers all later ones, up to the next
-//     with Resumes. A later session learns of the deferral before it sends anything, and sends those numbers as canceled.
-//   - While a publisher has a lane, all of its entries pass through it, in order (G3).
-//   - A lane does not count toward the bounds of the stream. A full one holds back only its own publisher.
+//   - No moved entry is stored under its old number. A session that has deferred an entry also defers the publisher's later
+//     entries, up to the next entry with Resumes. A later session learns of the deferral before sending anything, and sends the
+//     old numbers as canceled.
+//   - While a publisher has a deferral buffer, all of the publisher's entries pass through the buffer, in order (G3).
+//   - A deferral buffer does not count toward the bounds of the stream. A full buffer blocks only its own publisher.
 
 // deferralBuffer holds the entries of a publisher that the leader has deferred.
 type deferralBuffer struct {
 	waiting       []entry
 	waitingBytes  int64
-	active        int // entries in the stream
+	active        int // number of entries that have reentered the stream
 	activeBytes   int64
-	window        float64   // bounds active; it grows with each result, and is halved by each deferral
-	mustResume    bool      // the leader defers the publisher until the next entry
-	cooldownUntil time.Time // the leader would defer that entry too; zero if there is no such time
+	window        float64   // bounds active; grows with each result, and is halved by each deferral
+	mustResume    bool      // the next entry must have Resumes, which ends the leader's deferral
+	cooldownUntil time.Time // until then the leader would defer that entry too; zero if no cooldown
 }
 
 const (
 	initialDeferralWindow = 32
 	deferralWindowGrowth  = 0.125
-	// deferralBoundsDivisor divides the bounds of the stream into those of a lane's waiting entries, and of its active ones.
+	// A deferral buffer's waiting entries, and likewise its active entries, are limited to the bounds of the stream divided by
+	// deferralBoundsDivisor.
 	deferralBoundsDivisor = 4
 )
 
@@ -48,7 +55,7 @@ func (buf *deferralBuffer) push(e entry) {
 	buf.waitingBytes += e.bytes()
 }
 
-// pop takes the first waiting entry for the stream.
+// pop removes the first waiting entry and counts it as active. The caller appends the entry to the stream.
 func (buf *deferralBuffer) pop() entry {
 	e := buf.waiting[0]
 	buf.waiting[0] = entry{}
@@ -62,7 +69,7 @@ func (buf *deferralBuffer) pop() entry {
 	return e
 }
 
-// release records that an active entry has left the stream. l may be nil.
+// release records that an active entry has left the stream. buf may be nil.
 func (buf *deferralBuffer) release(e *entry) {
 	if buf != nil {
 		buf.active--
@@ -71,7 +78,8 @@ func (buf *deferralBuffer) release(e *entry) {
 	}
 }
 
-// deferPublisher moves all entries of a publisher from the stream to the front of a new lane, where they stay for rest.
+// deferPublisher moves all entries of a publisher from the stream to the front of a new deferral buffer, where the entries stay
+// at least until the cooldown ends.
 func (ps *publishStream) deferPublisher(publisher rpc.Publisher, cooldown time.Duration) {
 	buf := &deferralBuffer{window: initialDeferralWindow, mustResume: true}
 	if cooldown > 0 {
@@ -89,7 +97,7 @@ func (ps *publishStream) deferPublisher(publisher rpc.Publisher, cooldown time.D
 		if e.receipt != nil {
 			buf.push(e)
 		} else if e.upload != 0 {
-			ps.uploadsChanged = true // it has timed out, so nothing refers to its upload any more
+			ps.uploadsChanged = true // the entry has timed out, so nothing refers to its upload
 		}
 		if i < ps.numbered { // the sequence must have no hole
 			placeholder := entry{since: e.since, moved: true}
@@ -100,8 +108,8 @@ func (ps *publishStream) deferPublisher(publisher rpc.Publisher, cooldown time.D
 	ps.queue.Truncate(len(remaining))
 
 	if old := ps.deferralBuffers[publisher]; old != nil {
-		// The publisher is deferred again, so slow it down. The entries from the stream are older than those that still
-		// wait, and go first (G3).
+		// The publisher is deferred again, so halve the window. The entries from the stream are older than the entries in the old
+		// buffer, and go first (G3).
 		buf.window = max(old.window/2, 1)
 		buf.waiting = slices.Concat(buf.waiting, old.waiting)
 		buf.waitingBytes += old.waitingBytes
@@ -112,28 +120,30 @@ func (ps *publishStream) deferPublisher(publisher rpc.Publisher, cooldown time.D
 	ps.deferralBuffers[publisher] = buf
 }
 
-// requeueDeferred moves entries into a stream with the given bounds, and removes the lanes that are no longer needed.
+// requeueDeferred moves deferred entries back into the stream, whose bounds are messages and bytes. It removes the deferral
+// buffers that are no longer needed.
 func (ps *publishStream) requeueDeferred(messages int, bytes int64, now time.Time) {
 	for publisher, buf := range ps.deferralBuffers {
 		if now.Before(buf.cooldownUntil) {
 			continue
 		}
 		buf.window = min(buf.window, float64(messages/deferralBoundsDivisor+1))
-		// The lane must stay within its window and its share of the bytes, and the stream within its own bound.
+		// The active entries must stay within the buffer's window and share of the bytes, and the stream must stay within its
+		// byte bound.
 		for len(buf.waiting) > 0 && buf.active < int(buf.window) && buf.activeBytes <= bytes/deferralBoundsDivisor && ps.bytes < bytes {
 			e := buf.pop()
-			// The time in the lane does not count toward Config.LeaderTimeout.
+			// The time in the deferral buffer does not count toward Config.LeaderTimeout.
 			e.since = now
 			ps.append(e)
 		}
-		// An empty lane stays while mustResume is set, because it must mark the publisher's next entry.
+		// An empty buffer is kept while mustResume is set, because the publisher's next entry must be marked with Resumes.
 		if len(buf.waiting) == 0 && buf.active == 0 && !buf.mustResume {
 			delete(ps.deferralBuffers, publisher)
 		}
 	}
 }
 
-// untilCooldownEnds returns the time until the next lane ends its rest, but at most limit.
+// untilCooldownEnds returns the time until the next cooldown of a deferral buffer ends, but at most limit.
 func (ps *publishStream) untilCooldownEnds(now time.Time, limit time.Duration) time.Duration {
 	for _, buf := range ps.deferralBuffers {
 		if now.Before(buf.cooldownUntil) {
@@ -143,8 +153,8 @@ func (ps *publishStream) untilCooldownEnds(now time.Time, limit time.Duration) t
 	return limit
 }
 
-// requeueAllDeferred returns the entries of all lanes to the stream, where the timeouts for unsent entries apply. The session that has
-// deferred them must have ended or be about to.
+// requeueAllDeferred returns the entries of all deferral buffers to the stream, where the timeouts for unsent entries apply. The
+// session that deferred the entries must have ended or be about to end.
 func (ps *publishStream) requeueAllDeferred() {
 	for _, buf := range ps.deferralBuffers {
 		buf.mustResume = false
@@ -155,7 +165,7 @@ func (ps *publishStream) requeueAllDeferred() {
 	ps.deferralBuffers = nil
 }
 
-// unanswered returns the number of entries in the stream and its lanes.
+// unanswered returns the number of entries in the stream and in the deferral buffers.
 func (ps *publishStream) unanswered() int {
 	n := ps.len()
 	for _, buf := range ps.deferralBuffers {
@@ -164,14 +174,15 @@ func (ps *publishStream) unanswered() int {
 	return n
 }
 
-// blockedPublishers is an immutable set of the publishers that must wait. It implements store.Throttle.
+// blockedPublishers is an immutable set of the publishers that must wait because their deferral buffers are full. It implements
+// store.Throttle.
 type blockedPublishers map[rpc.Publisher]bool
 
 func (f blockedPublishers) Holds(user string, client selector.ClientHash) bool {
 	return f[rpc.NewPublisher(user, client)]
 }
 
-// updateBlockedPublishers updates the publishers that must wait. The caller holds s.mu.
+// updateBlockedPublishers recomputes s.blockedPublishers. The caller holds s.mu.
 func (s *shard) updateBlockedPublishers() {
 	before := s.blockedPublishers.Load()
 	if before == nil && len(s.stream.deferralBuffers) == 0 {
@@ -184,7 +195,7 @@ func (s *shard) updateBlockedPublishers() {
 			full[publisher] = true
 		}
 	}
-	// Only a publisher that was held needs to be woken, and none was if before is nil.
+	// Only a blocked publisher needs to be woken, and no publisher was blocked if before is nil.
 	if before != nil && !maps.Equal(*before, full) {
 		s.admissionChanged = true
 	}

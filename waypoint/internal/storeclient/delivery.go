@@ -14,26 +14,27 @@ type delivery struct {
 	sub *subscription
 	seq uint64
 	gap *carriedGap  // may be nil
-	msg *rpc.Deliver // nil once the consumer has got it, or never will
+	msg *rpc.Deliver // nil once the message is delivered, or will never be delivered
 	// arrivedAt is store.Delivery.ArrivedAt.
 	arrivedAt time.Time
 	size      atomic.Int64  // payload bytes; 0 once released
 	tail      *deliveryTail // nil unless the message is large
 
 	// Guarded by sub.mu.
-	attempts    uint32 // as in the Deliver
-	bucket      uint16 // as in the Deliver
-	delivered   bool   // the consumer has got it
-	ordinal     uint64 // how many deliveries the consumer had got before
-	overdue     bool   // it is being taken back because of the ack-timeout
-	probation   bool   // with overdue: the timeout has started or continued a probation
-	uncounted   bool   // with overdue: it counts no failure
+	attempts    uint32 // rpc.Deliver.Attempts
+	bucket      uint16 // rpc.Deliver.Bucket
+	delivered   bool   // the consumer has received the message
+	ordinal     uint64 // number of earlier deliveries to the consumer
+	overdue     bool   // the ack-timeout is taking the delivery back
+	probation   bool   // if overdue: the timeout started or continued a probation
+	uncounted   bool   // if overdue: the timeout counts no failure
 	outcome     *rpc.OutcomeItem
-	outcomeSize int32           // what is charged for the details of outcome
-	outcomeBuf  rpc.OutcomeItem // backs outcome
+	outcomeSize int32           // bytes charged for the details of outcome
+	outcomeBuf  rpc.OutcomeItem // storage for outcome
 }
 
-// linkDeliveries holds a link's deliveries, and what a new leader must learn of earlier ones. It is guarded by subscription.mu.
+// linkDeliveries holds a link's deliveries, and the state of earlier deliveries that a new leader needs. It is guarded by
+// subscription.mu.
 type linkDeliveries struct {
 	unacked    map[uint64]*delivery      // by seq
 	waiting    []*delivery               // received, and not yet given to the consumer
@@ -41,11 +42,12 @@ type linkDeliveries struct {
 	superseded map[store.Handle]struct{} // deliveries that the consumer has not settled; see subscription.supersede
 	parked     parkedSet
 
-	// buckets holds, by rpc.Deliver.Bucket, the position of the latest delivery, so that a new leader keeps the link's groups.
+	// buckets maps each rpc.Deliver.Bucket to the seq of the bucket's latest delivery, so that a new leader keeps the message
+	// groups on this link.
 	buckets map[uint16]uint64
 }
 
-// add records a delivery that has arrived. It replaces an earlier one of the same message.
+// add records a delivery from the leader, and replaces any earlier delivery of the same message.
 func (l *linkDeliveries) add(d *delivery) {
 	l.unacked[d.seq] = d
 	if d.bucket == 0 {
@@ -65,7 +67,8 @@ func (l *linkDeliveries) takeWaiting() *delivery {
 	return d
 }
 
-// unsettled returns the delivery that h names, or nil unless it waits for the consumer's outcome.
+// unsettled returns the delivery that h identifies, if that delivery is waiting for the consumer's outcome. Otherwise the result
+// is nil.
 func (l *linkDeliveries) unsettled(h store.Handle) *delivery {
 	if d := l.unacked[h.Seq]; d != nil && d.attempts == h.Count && d.outcome == nil && d.delivered {
 		return d
@@ -90,7 +93,7 @@ func (l *linkDeliveries) bucketClaims() (claims []*pb.BucketClaim) {
 	return claims
 }
 
-// clear forgets all deliveries and parked positions. The caller has released their memory.
+// clear forgets all deliveries and parked positions. The caller must already have released the memory.
 func (l *linkDeliveries) clear() {
 	clear(l.unacked)
 	l.waiting = nil

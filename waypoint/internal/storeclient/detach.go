@@ -10,39 +10,38 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// A link ends because the consumer detaches it (Detach), the router or meta ends it (terminate), or the leader does
-// (handleEnded).
+// A link is ended by the consumer (Detach), by the router or meta (terminate), or by the leader (handleEnded).
 //
 // Invariants:
 //
-//   - Before a link sends its detach, every delivery has an outcome (settleAll). The link then stays registered with
-//     its shard until a leader confirms the detach or ends the link, so the outcomes survive a leader change.
+//   - Before a link sends the detach to the leader, every delivery has an outcome (settleAll). The link then stays registered
+//     with the shard until a leader confirms the detach or ends the link, so that the outcomes survive a leader change.
 //   - The completion function is called at most once, and never under s.mu.
 
-// detachState is how a link ends for its consumer. It is guarded by subscription.mu.
+// detachState tracks the consumer's detach of a link. It is guarded by subscription.mu.
 type detachState struct {
 	detached    bool // the consumer must not be called again
 	info        store.DetachInfo
 	keepOnClose bool              // see subscription.unsubscribes
-	done        func(*amqp.Error) // the completion function; nil once it has been taken
+	done        func(*amqp.Error) // the completion function; nil after takeDone
 }
 
-// takeDone returns the completion function, or nil. The caller must call it after it has released the lock.
+// takeDone removes and returns the completion function, or nil. The caller must call the function after releasing the lock.
 func (e *detachState) takeDone() func(*amqp.Error) {
 	done := e.done
 	e.done = nil
 	return done
 }
 
-// Detach implements store.Subscription. unsubscribes decides whether it deletes the subscription. done may be nil, and
-// may be called before Detach returns.
+// Detach implements store.Subscription. The method unsubscribes decides whether the detach also deletes the subscription. done
+// may be nil, and may be called before Detach returns.
 func (s *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 	if done == nil {
 		done = func(*amqp.Error) {}
 	}
 	s.mu.Lock()
 	if s.ending.done != nil || s.ending.detached || s.phase >= detaching {
-		// The link is already ending, because of an earlier call or because the server has ended it.
+		// The link is already ending, because of an earlier call or because the server has ended the link.
 		s.mu.Unlock()
 		done(nil)
 		return
@@ -51,14 +50,14 @@ func (s *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 	s.ending.info = e
 	s.ending.done = done
 	if s.isShared() && !s.req.Queue && s.phase != opening && s.removesShared(e) {
-		// Meta removes a shared subscription only when it is unused, so this link must leave the shard first.
+		// Meta removes a shared subscription only when the subscription is unused, so this link must leave the shard first.
 		s.ending.done = s.thenRemoveShared(done)
 	}
 	deletes := s.deletesOnDetach()
 	switch {
 	case s.attach.withdrawOpen != nil && s.attach.withdrawOpen():
-		// The open request was still queued behind this user's other requests, and is now withdrawn. Keeping it would
-		// let a client pile up requests without holding links.
+		// The open request was still queued behind this user's other requests, and has been withdrawn. If such requests stayed in
+		// the queue, a client could pile up requests without holding any links.
 		s.phase = finished
 		s.mu.Unlock()
 		var err *amqp.Error
@@ -68,10 +67,10 @@ func (s *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 		}
 		s.finish(err)
 	case s.phase == opening:
-		// When meta responds, the subscription is deleted or the detach is reported. Only a deletion is worth making
-		// the peer wait for.
+		// The subscription is deleted, or the detach is reported, after meta has answered the open request. The peer waits for
+		// that answer only in the case of a deletion.
 		if !deletes && s.attach.cancelOpen != nil && s.client.lease.currentMode() == partitioned {
-			s.attach.cancelOpen() // the request would keep one of its user's workers for the whole timeout
+			s.attach.cancelOpen() // The request would occupy one of the user's workers for the whole timeout.
 		}
 		s.mu.Unlock()
 		if !deletes {
@@ -90,8 +89,8 @@ func (s *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 			s.finish(nil)
 		}
 	default:
-		// The subscription stays, unless thenRemoveShared removes it afterward. Waiting for the commit keeps the
-		// client's next link from getting settled messages again.
+		// The subscription stays, unless thenRemoveShared removes it afterward. Wait for the outcomes to be committed, so that
+		// the client's next link does not get settled messages again.
 		s.settleAll(detaching)
 		s.mu.Unlock()
 		s.reportDetach(e.Event)
@@ -109,13 +108,12 @@ func (s *subscription) ParentEnded(e store.EndEvent) {
 	}
 }
 
-// deletesOnDetach reports whether the way the link ended deletes a subscription that has no other links. For a shared one,
-// see removesShared.
+// deletesOnDetach reports whether the detach deletes an exclusive subscription. For a shared subscription, see removesShared.
 func (s *subscription) deletesOnDetach() bool {
 	return !s.req.Queue && !s.isShared() && s.unsubscribes(s.ending.info)
 }
 
-// unsubscribes reports whether a link that ends in this way asks for the removal of its subscription. The caller holds s.mu.
+// unsubscribes reports whether the detach e is a request to remove the subscription. The caller holds s.mu.
 func (s *subscription) unsubscribes(e store.DetachInfo) bool {
 	switch requested := onClose(s.req.Properties); {
 	case !e.Closed || e.Abnormal:
@@ -123,9 +121,10 @@ func (s *subscription) unsubscribes(e store.DetachInfo) bool {
 	case requested != "":
 		return requested == "remove"
 	case s.req.Volatile:
-		return true // it ends with its link
+		return true // a volatile subscription ends with its link
 	case s.req.Properties[PropertySubscription] != nil:
-		// Many clients close their links at every shutdown, so each restart would lose the backlog and the limits.
+		// Many clients close their links at every shutdown. Removing the subscription would lose the backlog and the limits at
+		// each restart.
 		return false
 	case s.req.Lookup:
 		return true // JMS attaches with a null source only to unsubscribe
@@ -135,10 +134,10 @@ func (s *subscription) unsubscribes(e store.DetachInfo) bool {
 	return true // the rule of JMS, and of AMQP 2.6.6
 }
 
-// settleAll returns all deliveries that have no outcome. It does not apply the source's default outcome, which could
-// acknowledge or reject a message only because the server ended the link.
+// settleAll returns all deliveries without an outcome to the subscription, and moves the link to the phase next. It does not
+// apply the source's default outcome, which could acknowledge or reject a message only because the server ended the link.
 func (s *subscription) settleAll(next phase) {
-	// The consumer has not got these, so they are released and keep their delivery-count.
+	// The consumer has not received the waiting deliveries, so release them without raising the delivery-count.
 	for _, d := range s.deliveries.waiting {
 		if d != nil && d.outcome == nil {
 			s.releaseUndelivered(d)
@@ -156,9 +155,9 @@ func (s *subscription) settleAll(next phase) {
 	s.pending = notifications{}
 }
 
-// awaitCommit completes the detach once the outcomes are committed, or after detachTimeout. The outcomes are
-// retried beyond that. deleteErr, if set, is why the subscription could not be deleted, and the detach completes with
-// it in any case.
+// awaitCommit completes the detach once the outcomes are committed, or after detachTimeout. The outcomes are still retried after
+// the timeout. deleteErr, if not nil, is the reason why the subscription could not be deleted, and is always the result of the
+// detach.
 func (s *subscription) awaitCommit(deleteErr *amqp.Error) {
 	s.mu.Lock()
 	if done := s.ending.done; done != nil && deleteErr != nil {
@@ -214,7 +213,9 @@ func (s *subscription) handleEnded(condition, text string) {
 		return
 	}
 	c := amqp.Symbol(condition)
-	// Any link can meet a fence. Until it has joined, it does not know whether an operator has shared its subscription.
+	// The leader refuses a link with ErrCondDetachForced if the link's generation is fenced (shard.SubscriptionStatus.Fence).
+	// That can happen to any link, because a link that has not joined yet does not know whether an operator has made the
+	// subscription shared.
 	mayReopen := c == amqp.ErrCondDetachForced || (c == amqp.ErrCondResourceDeleted && s.req.Competes())
 	if mayReopen && s.reopenLocked() {
 		// The attach is not answered yet, so the link starts over without the consumer noticing.
@@ -239,7 +240,7 @@ func (s *subscription) handleEnded(condition, text string) {
 func (s *subscription) endLocked() {
 	s.phase = finished
 	for _, d := range s.deliveries.unacked {
-		// The swap keeps a later delivery.Release from releasing the bytes again.
+		// The swap prevents a later delivery.Release from releasing the bytes again.
 		if n := d.size.Swap(0); n != 0 {
 			s.memory.release(n)
 		}
@@ -255,8 +256,8 @@ func (s *subscription) endLocked() {
 	s.leader.unsent = nil
 }
 
-// terminate ends the link on behalf of meta or of the router itself. The shard may not know yet and still accepts
-// outcomes until it does, so the pending ones are still sent.
+// terminate ends the link on behalf of meta or of the router itself. The pending outcomes are still sent, because the shard
+// accepts outcomes until it learns that the link has ended.
 func (s *subscription) terminate(condition, text string) {
 	s.mu.Lock()
 	if s.phase >= deleting || s.phase == opening {
@@ -265,8 +266,8 @@ func (s *subscription) terminate(condition, text string) {
 		return
 	}
 	if amqp.Symbol(condition) == amqp.ErrCondResourceDeleted {
-		// The subscription is removed, so the pending outcomes are dropped. If it is undeleted, their messages come
-		// again.
+		// The subscription is removed, so the pending outcomes are dropped. If the subscription is undeleted, the messages are
+		// redelivered.
 		s.mu.Unlock()
 		s.handleEnded(condition, text)
 		return
@@ -278,8 +279,8 @@ func (s *subscription) terminate(condition, text string) {
 	s.shard.markDirty(s)
 }
 
-// delete asks meta to delete the subscription. If that fails, it detaches instead and reports the detach, because meta
-// never expires a subscription that it believes to be attached.
+// delete asks meta to delete the subscription. If the request fails, the link detaches instead and reports the detach, because
+// meta never expires a subscription that appears to be attached.
 func (s *subscription) delete() {
 	if err := s.requestRemoval(s.link.sub, s.link.gen); err != nil {
 		s.reportDetach(s.ending.info.Event)
@@ -310,21 +311,21 @@ func (s *subscription) requestRemoval(sub, gen uint64) *amqp.Error {
 	return toAMQP(err)
 }
 
-// audit records the deletion of a backlog. It leaves out a volatile subscription, which always ends with its links.
-// In a flood it blocks one of the user's linkWorkers, which slows the user's further requests.
+// audit records the deletion of a backlog. Volatile subscriptions are not audited, because they always end with their links.
+// During a flood of audit records, the call blocks one of the user's linkWorkers, which throttles the user's further requests.
 func (s *subscription) audit(message string, attrs ...any) {
 	if s.req.Audit != nil && !s.req.Volatile {
 		s.req.Audit(s.client.ctx, message, attrs...)
 	}
 }
 
-// detachUnjoined ends a link that no shard knows: a lookup, or a link that detached while it was opening.
+// detachUnjoined ends a link that has not joined a shard: a lookup, or a link that detached while opening.
 func (s *subscription) detachUnjoined() {
 	s.mu.Lock()
 	s.phase = finished
 	deletes := s.deletesOnDetach()
 	s.mu.Unlock()
-	// A lookup has generation 0. Meta never counted it as attached, so it needs no detach report.
+	// A lookup has generation 0. Meta never counts a lookup as attached, so no detach report is needed.
 	if deletes {
 		_, started := s.client.linkWorkers.add(s.req.Owner, func() {
 			err := s.requestRemoval(s.link.sub, s.link.gen)

@@ -8,12 +8,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// detachReports queues the detaches to be reported to meta. A report is retried indefinitely, because meta would
-// otherwise consider the subscription attached forever and never expire it. The workers are bounded, since a node can
-// lose all its clients while meta has no leader.
+// detachReports queues the detaches to be reported to meta. A report is retried indefinitely, because meta would otherwise
+// consider the subscription attached forever, and the subscription would never expire. The number of workers is bounded, because
+// all clients of a node can disconnect while meta has no leader.
 type detachReports struct {
 	mu      sync.Mutex
-	waiting map[uint64]detachReport // by subscription, because meta ignores all but its latest link
+	waiting map[uint64]detachReport // by subscription ID, because meta considers only the latest link
 	workers int
 }
 
@@ -36,11 +36,12 @@ func (s *subscription) reportDetach(e store.EndEvent) {
 		l.waiting = map[uint64]detachReport{}
 	}
 	if e == 0 {
-		// Without a known event, report the last in the order, which starts the timeout of any terminus that expires.
+		// If the event is unknown, report ConnectionClose. As the last store.EndEvent, it starts the timeout of any terminus that
+		// expires.
 		e = store.ConnectionClose
 	}
 	old := l.waiting[s.link.sub]
-	// Keep the newest link's report. For one link, a later event implies the earlier ones.
+	// Keep the newest link's report. For the same link, a later event implies the earlier events.
 	if s.link.gen > old.gen || (s.link.gen == old.gen && e > old.event) {
 		l.waiting[s.link.sub] = detachReport{s.link.gen, e}
 	}

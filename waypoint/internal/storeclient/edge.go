@@ -10,9 +10,9 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// EdgeState is what an edge router needs while it is disconnected, also after a restart: the cluster's policies, its
-// users, the durable addresses that its clients have used, and the count of publishes that were not stored. An edge has no lease,
-// so meta never waits for these writes. All methods are safe for concurrent use, and only Close blocks.
+// EdgeState is the persistent state that an edge router needs while disconnected, even after a restart: the cluster's policies
+// and users, the durable addresses that the edge's clients have used, and the count of publishes that were not stored. An edge
+// has no lease, so meta never waits for this state to be written. All methods are safe for concurrent use, and only Close blocks.
 type EdgeState struct {
 	guard    *auth.Guard
 	file     *stateFile
@@ -25,8 +25,8 @@ type EdgeState struct {
 	}
 }
 
-// maxEdgeAddresses bounds the durable addresses that an edge remembers. An edge learns that an address is no longer
-// durable only when a client uses it again.
+// maxEdgeAddresses bounds the durable addresses that an edge remembers. A bound is needed because an edge learns that an address
+// is no longer durable only when a client uses the address again.
 const maxEdgeAddresses = 100_000
 
 // OpenEdgeState loads an edge's state from cfg.Dir. It also uses cfg.Guard, cfg.Hub, cfg.Logger, cfg.Router
@@ -45,7 +45,7 @@ func OpenEdgeState(cfg Config) *EdgeState {
 	return e
 }
 
-// OnChange sets the function that is called when CountPartitioned may succeed for more addresses. It must not block.
+// OnChange sets the function that is called when CountPartitioned may succeed for more addresses. f must not block.
 func (e *EdgeState) OnChange(f func()) { e.onChange.Store(&f) }
 
 // Policies returns the policy in the format of model.DecodePolicy, or nil if the edge has never received one.
@@ -67,7 +67,7 @@ func (e *EdgeState) SetPolicies(document []byte) error {
 	return nil
 }
 
-// Durable reports whether the address had a durable subscription or was a queue when a client last used it.
+// Durable reports whether the address had a durable subscription or was a queue when a client last used the address.
 func (e *EdgeState) Durable(address string) bool {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -84,7 +84,7 @@ func (e *EdgeState) SetDurable(address string, durable bool) {
 	}
 	delete(all, address)
 	if durable {
-		// Make room by forgetting arbitrary addresses.
+		// Make room by evicting arbitrary addresses.
 		for other := range all {
 			if len(all) < maxEdgeAddresses {
 				break
@@ -101,18 +101,18 @@ func (e *EdgeState) save() {
 		e.mu.Lock()
 		defer e.mu.Unlock()
 		if e.mu.saved.Policy == nil {
-			// loadTable needs a policy, so there is no file until the first one arrives.
+			// loadTable needs a policy, so no file is written until the first policy arrives.
 			return nil
 		}
 		return savedTable{Policy: e.mu.saved.Policy, Addresses: maps.Clone(e.mu.saved.Addresses), Auth: encodedAuth(e.guard)}
 	}, func(err error) {
 		if err != nil {
-			_ = e.file.remove() // no file is safer than an outdated one; the write is retried in any case
+			_ = e.file.remove() // A missing file is safer than an outdated file. The write is retried in any case.
 		}
 	})
 }
 
-// CountPartitioned counts a publish that only the edge's own clients receive. If it returns false, the publish must wait.
+// CountPartitioned counts a publish that only the edge's own clients receive. If the result is false, the publish must wait.
 func (e *EdgeState) CountPartitioned(address string) bool {
 	e.loss.begin(0, 0, time.Now())
 	return e.loss.pass(address)
@@ -121,7 +121,7 @@ func (e *EdgeState) CountPartitioned(address string) bool {
 // Report sends the counts of CountPartitioned to meta, in the background.
 func (e *EdgeState) Report() { e.loss.end() }
 
-// Close finishes pending writes. Call it before closing the hub.
+// Close finishes pending writes. Call Close before closing the hub.
 func (e *EdgeState) Close() {
 	e.loss.close()
 	e.file.close()

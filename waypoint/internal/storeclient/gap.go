@@ -10,33 +10,37 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// A link reports each drop once. The leader repeats a report whose delivery was not accepted, and a new leader may repeat
-// any that is unacknowledged. So the link remembers what its subscriber has been told, and removes that. The delivery still
-// carries the report as far as the leader is concerned, and accepting it acknowledges the drops.
+// A link reports each drop to the subscriber once. The leader repeats a gap report if the delivery that carried the report was
+// not accepted, and a new leader may repeat any unacknowledged report. The link therefore remembers which drops it has reported,
+// and removes these drops from later reports. From the leader's point of view, the delivery still carries the full report, and
+// accepting the delivery acknowledges all of the drops.
 //
-// Partition loss is the part of a subscription's gap that partitioned routers published past it. Those messages never
-// reached a shard, so meta counts them. This file merges that count with the shard's gap, in link properties and in the
-// annotation of a delivery.
+// For example, a delivery reports 10 drops and is released. After 5 more drops, the leader reports 15 with the next delivery. The
+// subscriber sees only the 5 new drops, but accepting that delivery acknowledges all 15.
+//
+// Partition loss is the part of a gap that consists of messages that partitioned routers published without knowing of the
+// subscription. These messages never reached a shard, so meta counts them. This file merges meta's count with the shard's gap, in
+// link properties and in the annotation of a delivery.
 
 // linkGaps decides what the deliveries of one link report. It is guarded by subscription.mu.
 type linkGaps struct {
-	// The subscription's partition loss, and the part that its subscriber has acknowledged.
+	// The subscription's partition loss, and the part that the subscriber has acknowledged.
 	loss, ackedLoss rpc.PartitionLoss
 
 	reported store.ReportedGaps
 	total    uint64 // the highest running total from the shard
 
-	// reportedPendingNodes is the highest store.GapReport.Unknown that has been reported.
+	// reportedPendingNodes is the highest store.GapReport.PendingNodes that has been reported.
 	reportedPendingNodes uint64
 
-	// carriedLoss is the loss that an outstanding or accepted delivery acknowledges.
+	// carriedLoss is the partition loss that an in-flight or accepted delivery acknowledges.
 	carriedLoss rpc.PartitionLoss
 }
 
-// carriedGap is what a delivery has to do with gaps.
+// carriedGap is the gap information that a delivery carries.
 type carriedGap struct {
-	span     store.GapSpan     // from the leader
-	loss     rpc.PartitionLoss // accepting the delivery acknowledges it
+	span     store.GapSpan     // the drops that the leader attached to the delivery
+	loss     rpc.PartitionLoss // acknowledged if the delivery is accepted
 	reported *store.GapMark    // nil unless the subscriber gets a report
 	fresh    []store.GapSpan   // the parts of span that no earlier delivery has reported
 }
@@ -50,7 +54,8 @@ func (g *linkGaps) report(d *delivery, sub, gapAcknowledged uint64) *store.GapRe
 		return nil
 	}
 	if g.reported.Subscription != sub {
-		g.reported = store.ReportedGaps{Subscription: sub} // the edge's client had a subscription that is gone
+		// The earlier reports, which an edge's client may bring along, belong to a subscription that is gone.
+		g.reported = store.ReportedGaps{Subscription: sub}
 	}
 	if d.gap == nil {
 		d.gap = &carriedGap{}
@@ -78,7 +83,7 @@ func (g *linkGaps) report(d *delivery, sub, gapAcknowledged uint64) *store.GapRe
 	}
 	d.gap.fresh = g.reported.UnreportedParts(d.gap.span)
 	g.reported.Add(r.Mark)
-	// r.Unknown is the number of partitioned routers that have not reported their loss yet.
+	// r.PendingNodes is the number of partitioned routers that have not reported their loss yet.
 	g.reportedPendingNodes = max(g.reportedPendingNodes, r.PendingNodes)
 	d.gap.reported = &r.Mark
 	return r
@@ -93,29 +98,30 @@ func (g *linkGaps) addLoss(r *store.GapReport) {
 		r.Causes[model.CausePartitioned] += g.loss.UpperBound - known
 		r.Mark.Partitioned = g.loss.UpperBound
 	}
-	// A new count always says how many routers are still missing from it. Otherwise only an increase is news.
+	// A report of a new count always includes the number of pending nodes. Without a new count, report that number only if it has
+	// increased.
 	if grown || g.loss.PendingNodes > g.reportedPendingNodes {
 		r.PendingNodes = g.loss.PendingNodes
 	}
 }
 
-// unseen undoes report.
+// unseen undoes linkGaps.report for a delivery that the subscriber did not see, so that the drops are reported again.
 func (g *linkGaps) unseen(d *delivery) {
 	if d.gap == nil || d.gap.reported == nil {
 		return
 	}
 	if d.gap.reported.Partitioned > 0 {
-		g.reported.Partitioned = 0 // all that is unacknowledged is reported again
+		g.reported.Partitioned = 0 // all unacknowledged partition loss is reported again
 	}
 	for _, span := range d.gap.fresh {
 		g.reported.Remove(span)
 	}
-	// The earlier value is not kept. Resetting it may repeat a report, but never omits one.
+	// The value from before the report is unknown. Resetting to 0 may repeat a report, but never omits a report.
 	g.reportedPendingNodes = 0
 	d.gap.reported = nil
 }
 
-// returned has the next delivery carry the partition loss of one that was not accepted.
+// returned records that d was not accepted, so that the next delivery carries the partition loss of d.
 func (g *linkGaps) returned(d *delivery) {
 	if d.carriesLoss() {
 		g.carriedLoss = rpc.PartitionLoss{}
@@ -133,11 +139,11 @@ func (s *subscription) Unseen(h store.Handle) {
 	}
 }
 
-// maxEarlyLoss bounds Client.earlyLoss. Dropping an update is safe, because the next attach response repeats it.
+// maxEarlyLoss bounds Client.earlyLoss. Dropping an update is safe, because the next attach response repeats the update.
 const maxEarlyLoss = 1024
 
-// updateLoss handles meta's update of a subscription's partition loss. The update can overtake the attach response,
-// which takes another path, so it is recorded before the links are looked up.
+// updateLoss handles meta's update of a subscription's partition loss. The update can overtake the attach response, which takes
+// another path, so the update is recorded in Client.earlyLoss before the links are looked up.
 func (c *Client) updateLoss(n *pb.PartitionLossUpdate) {
 	c.mu.Lock()
 	if c.earlyLoss == nil || len(c.earlyLoss) >= maxEarlyLoss {
@@ -152,8 +158,8 @@ func (c *Client) updateLoss(n *pb.PartitionLossUpdate) {
 	}
 }
 
-// applyEarlyLoss gives a link the latest recorded update for its subscription. Applying an update again, or an outdated
-// one, is harmless.
+// applyEarlyLoss gives a link the latest recorded update for the link's subscription. Applying a repeated or outdated update is
+// harmless.
 func (c *Client) applyEarlyLoss(s *subscription) {
 	c.mu.Lock()
 	n := c.earlyLoss[s.link.sub]
@@ -163,7 +169,8 @@ func (c *Client) applyEarlyLoss(s *subscription) {
 	}
 }
 
-// mergeLoss merges the total and the acknowledged loss into the link's, regardless of arrival order.
+// mergeLoss merges the total and the acknowledged partition loss into s.gaps. The result does not depend on the order in which
+// updates arrive.
 func (s *subscription) mergeLoss(total, acked rpc.PartitionLoss) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -198,7 +205,7 @@ func (s *subscription) unackedLoss() uint64 {
 	return s.gaps.loss.UpperBound - min(s.gaps.loss.UpperBound, s.gaps.ackedLoss.UpperBound)
 }
 
-// ackLoss acknowledges the partition loss that a delivery carried, if its committed outcome is accepted.
+// ackLoss acknowledges the partition loss that d carried, if the committed outcome of d is accepted.
 func (s *subscription) ackLoss(d *delivery) {
 	if !d.carriesLoss() || d.outcome.State != rpc.Accepted {
 		return

@@ -14,7 +14,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// mode is how far the router can trust its address table.
+// mode is the state of the lease, which determines how far the router can trust the address table.
 type mode int32
 
 const (
@@ -31,8 +31,8 @@ const (
 
 func (m mode) String() string { return [...]string{"starting", "leased", "waking", "partitioned"}[m&3] }
 
-// tickInterval is how often the lease is checked. A tick that arrives more than suspendThreshold after the previous
-// one shows that the process was suspended.
+// tickInterval is how often the lease is checked. A tick that arrives more than suspendThreshold after the previous tick shows
+// that the process was suspended.
 const (
 	tickInterval     = 100 * time.Millisecond
 	suspendThreshold = 5 * tickInterval
@@ -40,8 +40,13 @@ const (
 	maxRenewals = 16
 )
 
-// lease is the client's session with meta. It maintains the address table and the time until which the table can be
-// trusted: meta activates a subscription only after each router has acknowledged it or has let its lease expire.
+// lease is the client's session with meta. It maintains the address table and the time until which the table is known to be
+// complete. Meta activates a new subscription only after each router has acknowledged the subscription, or the router's lease has
+// expired. A router with a valid lease can therefore skip storing a publish to an address that is not in the table.
+//
+// For example, the default lease of 2 s is renewed after a third of that time. If a renewal is sent at 10.0 s and granted at 10.3
+// s, the lease lasts until 12.0 s. Without a further grant, the router then becomes partitioned, and the grace period
+// (Config.LeaderTimeout, 5 s) ends at about 17 s.
 //
 // All times are readings of Config.Clock.
 type lease struct {
@@ -53,19 +58,19 @@ type lease struct {
 	errIsolated *amqp.Error // the error for model.IsolatedRefuse
 	started     time.Duration
 
-	progress progress // of renewals
+	progress progress // tracks whether meta answers renewals
 
 	// Admit reads these without a lock.
 	table    atomic.Pointer[addressTable]
 	expiry   atomic.Int64 // 0 before the first lease
 	mode     atomic.Int32
-	graceEnd atomic.Int64 // when a partitioned router starts to reject publishes; until then they wait
+	graceEnd atomic.Int64 // when a partitioned router starts to reject publishes instead of delaying them
 
 	mu        sync.Mutex
 	session   *rpc.Session
-	update    tableUpdate // partial, while updating is set
+	update    tableUpdate // the parts of an update received so far, while updating is set
 	updating  bool
-	wantFull  bool // an update did not apply, so request a full one
+	wantFull  bool // an update did not apply, so request the whole table
 	lastID    uint64
 	renewals  map[uint64]time.Duration // when each unanswered renewal was sent, by ID
 	renewed   time.Duration            // when the last renewal was sent
@@ -92,7 +97,7 @@ func newLease(c *Client) *lease {
 	return l
 }
 
-// expiredFor returns how long the router has been without a lease, or 0 if it has one.
+// expiredFor returns how long the router has been without a lease, or 0 if the lease is valid.
 func (l *lease) expiredFor() time.Duration {
 	until := time.Duration(l.expiry.Load())
 	if until == 0 {
@@ -123,7 +128,7 @@ func (l *lease) canSkipTick() bool {
 	return due > l.lastTick+tickInterval
 }
 
-// tick detects suspension and expiry, and renews the lease when that is due.
+// tick detects a suspension of the process and the expiry of the lease, and sends a renewal when one is due.
 func (l *lease) tick() {
 	now := l.client.cfg.Clock()
 	passed := now - l.lastTick
@@ -166,7 +171,7 @@ func (l *lease) checkExpiry(now time.Duration) {
 		if l.awake < startupGrace {
 			return
 		}
-		// There has never been a lease, so the period reaches back to the start or the last suspension.
+		// There has never been a lease, so the period without a lease began at the start or at the last suspension.
 		l.lapseLocked(l.awake)
 	case leased:
 		ago := now - time.Duration(l.expiry.Load())
@@ -185,12 +190,12 @@ func (l *lease) checkExpiry(now time.Duration) {
 	case partitioned:
 		return
 	}
-	l.graceEnd.Store(int64(now + l.client.cfg.LeaderTimeout)) // hides a mere change of meta's leader from publishers
+	l.graceEnd.Store(int64(now + l.client.cfg.LeaderTimeout)) // The grace period hides a mere change of meta's leader from publishers.
 	l.mode.Store(int32(partitioned))
 	l.log.Warn("partitioned: no lease from meta; publishes to addresses not known to be durable follow their isolated policy")
 }
 
-// lapseLocked starts a period without a lease, which began some time ago.
+// lapseLocked starts a period without a lease, backdated by ago.
 func (l *lease) lapseLocked(ago time.Duration) {
 	l.periods++
 	l.loss.begin(l.periods, l.table.Load().epoch, time.Now().Add(-ago))
@@ -282,8 +287,8 @@ func (l *lease) Received(s *rpc.Session, list []rpc.Message) {
 	}
 }
 
-// handleUpdate applies any table update in m and persists it, which later acknowledges it. It then extends the lease,
-// if m grants one. changed reports whether Admit may answer differently.
+// handleUpdate applies the table update in m, if any, and passes the new table to persist, which acknowledges the epoch later.
+// handleUpdate then extends the lease if m grants a lease. changed reports whether Admit may answer differently.
 func (l *lease) handleUpdate(s *rpc.Session, m *pb.LeaseUpdate) (changed bool, err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -300,7 +305,7 @@ func (l *lease) handleUpdate(s *rpc.Session, m *pb.LeaseUpdate) (changed bool, e
 		if err == nil && complete {
 			var next *addressTable
 			if next, err = l.update.apply(old, l.client.shardOf); err == nil {
-				// The table takes effect before its epoch is acknowledged, and before the lease is extended.
+				// The table takes effect before the epoch is acknowledged, and before the lease is extended.
 				l.table.Store(next)
 				l.persist(next)
 				changed = true
@@ -312,11 +317,11 @@ func (l *lease) handleUpdate(s *rpc.Session, m *pb.LeaseUpdate) (changed bool, e
 			l.update = tableUpdate{}
 		}
 		if err != nil {
-			// The caller closes the session, and the next one starts from the whole table.
+			// The caller closes the session, and the next session starts from the whole table.
 			l.wantFull = true
 			return false, err
 		}
-		// persist acknowledges the update once it is complete and on disk.
+		// persist acknowledges the update once the update is complete and on disk.
 		ack = false
 	}
 	if l.grant(m) {
@@ -328,8 +333,8 @@ func (l *lease) handleUpdate(s *rpc.Session, m *pb.LeaseUpdate) (changed bool, e
 	return changed, nil
 }
 
-// grant extends the lease, counting from when its renewal was sent. It reports whether Admit may answer differently:
-// the mode has changed, or the previous lease expired between two ticks and publishes may be waiting.
+// grant extends the lease, counting from when the renewal was sent. It reports whether Admit may answer differently, either
+// because the mode has changed, or because the previous lease expired between two ticks and publishes may be waiting.
 func (l *lease) grant(m *pb.LeaseUpdate) bool {
 	sent, known := l.renewals[m.Id]
 	if !known || m.DurationMs == 0 {
@@ -341,12 +346,13 @@ func (l *lease) grant(m *pb.LeaseUpdate) bool {
 	l.interval = max(length/3, tickInterval)
 	until := sent + length
 	if int64(until) <= l.expiry.Load() || l.client.cfg.Clock() >= until {
-		// The grant adds nothing to the current lease, or took so long that it has already expired.
+		// The grant does not extend the current lease, or arrived so late that the granted lease has already expired.
 		return false
 	}
 	before := l.expiry.Swap(int64(until))
 	if l.currentMode() == leased {
-		// Read the clock after the swap, so that it is later than any reading that saw the old lease expired.
+		// Read the clock after the swap, so that this reading is later than any reading with which Admit found the old lease
+		// expired.
 		return int64(l.client.cfg.Clock()) >= before
 	}
 	if l.currentMode() == partitioned {

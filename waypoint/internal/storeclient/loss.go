@@ -15,13 +15,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// lossTracker counts the publishes that a partitioned router delivers to live subscribers without storing them, and
-// reports the counts to meta afterwards. Meta turns them into gaps of the subscriptions on those addresses.
+// lossTracker counts the publishes that a partitioned router delivers to live subscribers without storing, and reports the counts
+// to meta after the partition. Meta turns the counts into gaps of the subscriptions on those addresses.
 //
-// The counts must survive a crash, but a write for each message would put the disk on the path of ephemeral traffic.
-// The tracker therefore writes its file once for each address, before the first message to that address passes. The
-// next process finds the file and reports it as incomplete, which subscribers see as a gap of unknown size. The file
-// is removed when meta has committed every report.
+// The counts must survive a crash, but a write for each message would put the disk on the path of ephemeral traffic. The tracker
+// therefore writes the file only once for each address, before the first message to that address is delivered: 10,000 messages to
+// 3 addresses cause at most 3 writes during the partition. After a crash, the next process finds the file and reports the counts
+// as incomplete, which subscribers see as a gap of unknown size. The file is removed when meta has committed every report.
 type lossTracker struct {
 	cfg    *Config
 	file   *stateFile
@@ -32,16 +32,16 @@ type lossTracker struct {
 
 	mu struct {
 		sync.Mutex
-		period    *lossPeriod             // nil: not partitioned
+		period    *lossPeriod             // nil unless the router is partitioned
 		reports   []*pb.ReportLossRequest // not committed yet, oldest first
 		reporting bool                    // a goroutine is sending reports
 		requested uint64                  // version of the newest file update
-		written   uint64                  // version of the newest one that was attempted
+		written   uint64                  // version of the newest update whose write was attempted
 		total     uint64                  // publishes counted by this process
 	}
 }
 
-// lossPeriod is one partition.
+// lossPeriod holds the counts for a single partition.
 type lossPeriod struct {
 	report *pb.ReportLossRequest // without counts
 	counts map[string]*lossCount // by address; the key "" counts all addresses beyond Config.MaxLossAddresses
@@ -49,16 +49,17 @@ type lossPeriod struct {
 
 type lossCount struct {
 	messages uint64
-	version  uint64    // of the first file that names the address
-	since    time.Time // when that file was requested
+	version  uint64    // version of the first file update that includes the address
+	since    time.Time // when that update was requested
 }
 
 const (
 	// lossFile is the name of the tracker's file in the data directory.
 	lossFile = "partition-loss"
-	// lossFileTimeout is how long a publish waits for the file. Ephemeral traffic must flow even if the disk hangs.
+	// lossFileTimeout is the longest that a publish waits for the file to be written, because ephemeral traffic must flow even if
+	// the disk hangs.
 	lossFileTimeout = time.Second
-	// maxReports bounds the reports that wait for meta. Later ones are merged.
+	// maxReports bounds the reports that wait for meta. Further reports are merged into the last report.
 	maxReports = 16
 )
 
@@ -75,13 +76,13 @@ func newLossTracker(cfg *Config, onSave func()) *lossTracker {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, r := range found {
-		r.Period = 0 // meta may have forgotten that incarnation, or never have known it
+		r.Period = 0 // meta may have forgotten the earlier incarnation, or never have known it
 		t.enqueueLocked(r)
 	}
 	return t
 }
 
-// begin starts a period, unless one is in progress. The arguments become the fields of its report.
+// begin starts a lossPeriod, unless a period is already in progress. The arguments become the fields of the period's report.
 func (t *lossTracker) begin(period, epoch uint64, from time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -92,8 +93,8 @@ func (t *lossTracker) begin(period, epoch uint64, from time.Time) {
 	t.mu.period = &lossPeriod{report: r, counts: map[string]*lossCount{}}
 }
 
-// pass counts one publish. It returns false, and counts nothing, if the period has ended or the address is not on
-// disk yet.
+// pass counts a publish to address, and reports whether the publish may proceed. It returns false, and counts nothing, if the
+// period has ended or the address has not been written to the file yet.
 func (t *lossTracker) pass(address string) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -117,7 +118,7 @@ func (t *lossTracker) pass(address string) bool {
 	return true
 }
 
-// end ends the period, if there is one, and sends its report.
+// end ends the current period, if any, and sends the period's report.
 func (t *lossTracker) end() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -132,8 +133,8 @@ func (t *lossTracker) end() {
 	}
 }
 
-// snapshot returns the period's report. In an incomplete one every address counts at least the message that is about
-// to pass.
+// snapshot returns the period's report. In an incomplete report, every address has a count of at least 1, for the message that is
+// waiting for the file to be written.
 func (p *lossPeriod) snapshot(incomplete bool) *pb.ReportLossRequest {
 	r := proto.CloneOf(p.report)
 	r.Until = time.Now().UnixMilli()
@@ -154,12 +155,12 @@ func (p *lossPeriod) snapshot(incomplete bool) *pb.ReportLossRequest {
 
 func isEmpty(r *pb.ReportLossRequest) bool { return len(r.Counts) == 0 && r.Other == 0 }
 
-// saveLocked schedules a write of the file and returns its version.
+// saveLocked schedules a write of the file, and returns the version of that update.
 func (t *lossTracker) saveLocked() uint64 {
 	t.mu.requested++
 	version := t.mu.requested
 	t.file.update(t.unreported, func(error) {
-		// Publishes pass after a failed write, too. The file logs the error and retries.
+		// Publishes proceed even after a failed write. The stateFile logs the error and retries.
 		t.mu.Lock()
 		t.mu.written = version
 		t.mu.Unlock()
@@ -168,7 +169,7 @@ func (t *lossTracker) saveLocked() uint64 {
 	return version
 }
 
-// unreported returns the content of the file.
+// unreported returns the content for the file: the non-empty reports that meta has not committed, or nil if there are none.
 func (t *lossTracker) unreported() any {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -184,7 +185,7 @@ func (t *lossTracker) unreported() any {
 
 func (t *lossTracker) enqueueLocked(r *pb.ReportLossRequest) {
 	if n := len(t.mu.reports); n >= maxReports {
-		t.mu.reports[n-1] = merge(t.mu.reports[n-1], r) // not the first, which may be in flight
+		t.mu.reports[n-1] = merge(t.mu.reports[n-1], r) // merge into the last report, because the first may be in flight
 	} else {
 		t.mu.reports = append(t.mu.reports, r)
 	}
@@ -194,7 +195,7 @@ func (t *lossTracker) enqueueLocked(r *pb.ReportLossRequest) {
 	}
 }
 
-// merge returns one report that covers a and the later b.
+// merge returns a single report that covers report a and the later report b.
 func merge(a, b *pb.ReportLossRequest) *pb.ReportLossRequest {
 	out := proto.CloneOf(b)
 	out.From = a.From
@@ -232,7 +233,7 @@ func (t *lossTracker) sendReports() {
 	t.mu.reporting = false
 }
 
-// maxReportBytes bounds the addresses of a report, so that it fits in one request.
+// maxReportBytes bounds the size of a report's addresses, so that the report fits in one request.
 const maxReportBytes = 128 << 10
 
 // send retries until meta has committed or refused the report. It returns false if the node stops first.

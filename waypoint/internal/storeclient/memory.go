@@ -12,30 +12,30 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// deliveryMemory accounts for the delivery payloads that the router has received and not yet released, and for the
-// details of outcomes that are not committed yet.
+// deliveryMemory bounds the memory of deliveries, so that consumers that stop reading cannot exhaust it. It counts the payloads
+// that the router has received and not yet released, and the details of uncommitted outcomes.
 //
-// Each user has an allowance of an eighth of the total. It borrows what it holds beyond that from the router's message
-// memory, and borrowed bytes do not count here. There are four levels:
+// The total is Config.DeliveryBytes, and each user has an allowance of an eighth of the total. For example, a total of 64 MiB
+// gives an allowance of 8 MiB. A user who holds 20 MiB must then borrow 12 MiB from the router's message memory, and only the
+// other 8 MiB count against the total. Deliveries are throttled in four levels:
+//   - Normally each link gets credit for as many messages as fit in Config.LinkDeliveryBytes.
+//   - When memory is scarce for a user, each of the user's links gets one message at a time, and only while the link holds no
+//     payload. Consumers that read are thus still served alongside consumers that do not.
+//   - A user who exceeds the allowance and cannot borrow is withheld: the credit of all the user's links is withdrawn. The
+//     withdrawal is sent before the next extension of a shard's deliveryWindow. So the user gets at most one more window from
+//     each shard, regardless of the number of links, and the rest of the total has room for those windows. This level requires
+//     logins.
+//   - When the total is reached, no delivery window is extended.
 //
-//   - Normally each link gets credit for what fits in Config.LinkDeliveryBytes.
-//   - When memory is scarce for a user, each of its links gets one message at a time, and only when it holds none, so
-//     that consumers that read are served alongside those that do not.
-//   - A user who is beyond its allowance and cannot borrow is withheld: the credit of all its links is withdrawn. The
-//     withdrawal precedes the next extension of a shard's delivery window. So however many links the user has, it gets at
-//     most one more window from each shard, for which the rest of the total has room. This needs logins.
-//   - At the total, no delivery window is extended.
-//
-// The records of unsettled deliveries have a bound of their own; see recordAccount.
-//
-// A link that reads nothing while it keeps others waiting is ended; see endStuckLinks.
+// The records of unsettled deliveries have a separate bound; see recordAccount. A link that reads nothing while other links wait
+// for memory is ended; see endStuckLinks.
 type deliveryMemory struct {
-	bytes    atomic.Int64 // including borrowed ones
+	bytes    atomic.Int64 // includes the borrowed bytes
 	borrowed atomic.Int64
 	total    int64
 	users    account.Registry[store.Memory, deliveryAccount]
-	changes  atomic.Uint64 // counts the changes of any user's restraint
-	onChange func()        // called after such a change, and when wanted memory is available; must not block
+	changes  atomic.Uint64 // counts the changes of any user's creditThrottle
+	onChange func()        // is called after such a change, and when awaited memory is available; must not block
 	wanted   atomic.Bool   // a shard waits for memory
 }
 
@@ -49,7 +49,7 @@ func (h *deliveryMemory) mustWait(full func() bool) bool {
 		return false
 	}
 	h.wanted.Store(true)
-	return full() // a release may have preceded the flag
+	return full() // memory may have been released before wanted was set
 }
 
 // deliveryAccount is one user's part of the deliveryMemory.
@@ -74,7 +74,8 @@ func (h *deliveryMemory) account(lender store.Memory) *deliveryAccount {
 	})
 }
 
-// initialAvgSize is the assumed payload size before the first delivery, and minAvgSize the lowest that is ever assumed.
+// initialAvgSize is the assumed payload size before a link's first delivery, and minAvgSize is the lowest size that is ever
+// assumed.
 const (
 	initialAvgSize = 16 << 10
 	minAvgSize     = 64
@@ -84,7 +85,7 @@ const (
 type linkUsage struct {
 	bytes      int64  // unreleased payload bytes
 	avgSize    int64  // moving average of the payload size
-	records    int    // see subscription.countRecords
+	records    int    // delivery records charged to the user; see subscription.countRecords
 	freed      uint64 // number of releases, which shows progress
 	lastSample memorySample
 }
@@ -100,7 +101,8 @@ func (u *linkUsage) free(size int64) {
 	u.freed++
 }
 
-// creditThrottle says how a link's credit is reduced because of what all of its user's links hold.
+// creditThrottle holds the reasons to reduce a link's credit that stem from the combined usage of many links, such as all links
+// of a user.
 type creditThrottle struct {
 	withheld       bool // see deliveryMemory
 	shortOfRecords bool // see recordAccount and store.UnsettledBound
@@ -120,13 +122,13 @@ func (a *deliveryAccount) allowance() int64 { return a.node.total / 8 }
 // scarce reports whether the user's links get one message at a time.
 func (a *deliveryAccount) scarce() bool {
 	held := a.bytes.Load()
-	// A shortage of the whole node spares the users who hold little, so that others cannot slow them down (G15).
+	// A node-wide shortage does not apply to users who hold little memory, so that other users cannot slow them down (G15).
 	return held >= a.node.total/2 || a.withheld.Load() || (a.node.scarce() && held >= a.allowance()/2)
 }
 
-// full reports whether the user may not even continue the messages that it has begun to receive.
+// full reports whether the user gets no more memory, not even to fetch the tails of messages that it has begun to receive.
 func (a *deliveryAccount) full() bool {
-	// One user must not take the last quarter, which the others need (G15).
+	// A single user must not take the last quarter of the total, which is reserved for the other users (G15).
 	return a.node.full() || (a.isUser && a.bytes.Load()-a.borrowed.Load() >= a.node.total/4*3)
 }
 
@@ -136,7 +138,7 @@ func (a *deliveryAccount) release(n int64) { a.add(-n) }
 func (a *deliveryAccount) add(n int64) {
 	a.node.bytes.Add(n)
 	held := a.bytes.Add(n)
-	// The loan changes only if the user is beyond its allowance before or after this call. Otherwise avoid the lock.
+	// The borrowed amount changes only if the user exceeds the allowance before or after this call. Otherwise avoid the lock.
 	if a.lender != nil && max(held, held-n) > a.allowance() {
 		a.balance()
 	}
@@ -146,7 +148,8 @@ func (a *deliveryAccount) add(n int64) {
 	}
 }
 
-// balance borrows what the user holds beyond its allowance, or returns what it no longer needs.
+// balance borrows the bytes that the user holds beyond the allowance, or returns borrowed bytes that are no longer needed. If
+// borrowing fails, the user is withheld.
 func (a *deliveryAccount) balance() {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -159,14 +162,13 @@ func (a *deliveryAccount) balance() {
 		a.borrowed.Add(missing)
 		a.node.borrowed.Add(missing)
 	}
-	// Without logins all clients share one account, and withholding it would stop them all.
+	// Without logins all clients share one account, so withholding that account would stop every client.
 	if withheld := a.isUser && !covered; a.withheld.Swap(withheld) != withheld {
 		a.node.creditThrottleChanged()
 	}
 }
 
-// markThrottleChanges schedules new credit for the links of the users whose restraint has changed since the last step.
-// The caller holds s.mu.
+// markThrottleChanges schedules a credit update for each link whose creditThrottle is outdated. The caller holds s.mu.
 func (s *shard) markThrottleChanges() {
 	changes := s.client.memory.changes.Load()
 	if changes == s.memoryChanges {
@@ -184,21 +186,22 @@ func (s *shard) markThrottleChanges() {
 }
 
 const (
-	// stuckTimeout is how long a link may hold memory without reading while no user gets deliveries.
+	// stuckTimeout is how long a link may hold memory without reading while delivery memory is full, which blocks all users.
 	stuckTimeout = 10 * time.Second
-	// withheldRounds multiplies stuckTimeout if only the link's own user waits. A worker may be busy for that long.
+	// withheldRounds multiplies stuckTimeout, to 60 s, if the link blocks only its own user. A healthy consumer may be busy for
+	// that long.
 	withheldRounds = 6
-	// balanceInterval is how often a user tries again to borrow. The lender has no change notification.
+	// balanceInterval is how often a failed attempt to borrow is retried. store.Memory does not signal when it has room.
 	balanceInterval = 400 * time.Millisecond
 )
 
-// watchMemory runs until Close.
+// watchMemory periodically retries borrowing, and ends stuck links while a user waits for memory. It runs until Close.
 func (c *Client) watchMemory() {
 	ticks := uint64(0)
 	tick.Every(c.ctx, balanceInterval, func() {
 		waiting := false
 		for _, user := range c.memory.users.All() {
-			// Adding nothing retries a loan that has failed.
+			// Adding 0 bytes retries a failed attempt to borrow.
 			user.add(0)
 			user.records.balance(true)
 			waiting = waiting || user.withheld.Load() || user.full()
@@ -214,10 +217,10 @@ func (c *Client) watchMemory() {
 type memorySample struct {
 	round    uint64
 	progress uint64
-	stuck    int // for how many rounds in a row it has held memory and made no progress
+	stuck    int // consecutive rounds in which the link has held memory and made no progress
 }
 
-// endStuckLinks ends the links that keep others waiting: they hold memory, and their clients read nothing.
+// endStuckLinks ends the links that block other links by holding memory while their clients read nothing.
 func (c *Client) endStuckLinks(round uint64) {
 	full := c.memory.full()
 	for _, s := range c.shardList() {
@@ -252,13 +255,13 @@ func (s *subscription) stuckRounds(round uint64) int {
 	defer s.mu.Unlock()
 	before := s.usage.lastSample
 	s.usage.lastSample = memorySample{}
-	// A link that waits for others' memory is not at fault.
+	// A link is not at fault if it holds no memory, or waits for memory that other links hold.
 	if s.usage.bytes == 0 || slices.ContainsFunc(s.deliveries.tails, (*deliveryTail).starved) {
 		return 0
 	}
 	// Both counters only grow, so the sum is unchanged only if neither has moved.
 	sample.progress += s.usage.freed
-	// Rounds are skipped while no user waits. A sample from before such a break says nothing about now.
+	// Rounds are skipped while no user waits. A sample from before skipped rounds is too old to compare with.
 	consecutive := before.round != 0 && before.round == round-1
 	if consecutive && before.progress == sample.progress {
 		sample.stuck = before.stuck + 1

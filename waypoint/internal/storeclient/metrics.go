@@ -13,8 +13,9 @@ import (
 
 // counters holds the client's cumulative metrics.
 type counters struct {
-	rejected [maxReasons]atomic.Uint64 // by model.Reason
-	stalled  [maxReasons]atomic.Uint64 // times a publish stream became full, by the reason for its reduced bounds, or 0
+	rejected [maxReasons]atomic.Uint64 // indexed by model.Reason
+	// How often a publish stream became full, indexed by the reason for its reduced bounds (0 for normal bounds).
+	stalled [maxReasons]atomic.Uint64
 }
 
 // maxReasons is the size of the arrays indexed by reason. Higher reasons share the last element.

@@ -13,7 +13,8 @@ func (s *subscription) notify() {
 	}
 }
 
-// notifyNext makes the most urgent callback, without the lock. It returns false if there is none.
+// notifyNext makes the most urgent pending callback, without holding s.mu during the call. It returns false if no callback is
+// due.
 func (s *subscription) notifyNext() bool {
 	s.mu.Lock()
 	o := &s.pending
@@ -45,7 +46,7 @@ func (s *subscription) notifyNext() bool {
 		s.mu.Unlock()
 		return false
 	case len(s.deliveries.waiting) > 0 && s.credit.mayDeliver() && !o.rebound:
-		// The limit is checked here too, because the consumer may have lowered its credit after the leader sent these.
+		// Credit is checked again here, because the consumer may have lowered its credit after the leader sent the delivery.
 		d := s.deliveries.takeWaiting()
 		d.ordinal = s.credit.delivered
 		s.credit.delivered++
@@ -66,13 +67,13 @@ func (s *subscription) notifyNext() bool {
 		s.mu.Unlock()
 		s.consumer.Settled(handles)
 	case len(o.unconfirmed) > 0:
-		// The consumer has settled these, but the leader ignored the outcomes or had sent the messages again.
+		// The consumer has settled these deliveries, but the leader ignored the outcomes or had already resent the messages.
 		handles := o.unconfirmed
 		o.unconfirmed = nil
 		s.mu.Unlock()
 		s.consumer.Unconfirmed(handles)
 	case len(o.overdue) > 0:
-		// The ack-timeout takes these deliveries back; see ack_timeout.go.
+		// These deliveries have exceeded the ack-timeout and are taken back; see ack_timeout.go.
 		handles := o.overdue
 		o.overdue = nil
 		s.mu.Unlock()
@@ -86,7 +87,7 @@ func (s *subscription) notifyNext() bool {
 			Backlog: state.Messages, Address: state.Address, StoredAddresses: state.StoredAddresses, Properties: state.flowProperties(),
 		})
 	case o.drained:
-		// This comes last, because the deliveries must use their credit before the drain consumes the rest.
+		// Drained comes last, because the waiting deliveries must use their credit before the drain consumes the rest.
 		o.drained = false
 		limit := s.credit.requested
 		s.mu.Unlock()
@@ -109,7 +110,7 @@ func (s *subscription) toDelivery(d *delivery) store.Delivery {
 	}
 	if st.Stamp = m.Stamp; st.Stamp != nil {
 		s.addPartitionLoss(st.Stamp)
-		// No application has seen the earlier attempts.
+		// The link belongs to a forwarding rule, so no application has seen the earlier attempts.
 		st.DeliveryCount = 0
 	}
 	st.Gap = s.gaps.report(d, s.link.sub, s.state.GapAcknowledged)

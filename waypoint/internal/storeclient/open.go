@@ -19,8 +19,8 @@ import (
 
 // attachState is the progress of a link's attach. It is guarded by subscription.mu.
 type attachState struct {
-	withdrawOpen func() bool // see userWorkers.add; set by Subscribe
-	cancelOpen   func()      // ends the request to meta; nil until that begins
+	withdrawOpen func() bool // removes the open job if still queued; set by Subscribe; see userWorkers.add
+	cancelOpen   func()      // cancels the request to meta; nil until the request begins
 	reopens      uint8       // see subscription.reopenLocked
 
 	sent     bool   // an attach has been sent to some leader
@@ -28,9 +28,9 @@ type attachState struct {
 	answered bool   // Consumer.Attached has been called
 }
 
-// checkRecovery reports whether the link may attach to a shard whose last recovery has the given ID. A delivery from before
-// a recovery may share its seq with another message, so its outcome must never reach the shard. A link that was attached
-// before must therefore end.
+// checkRecovery reports whether the link may attach to a shard whose last recovery has the given ID. A link that first attached
+// before that recovery must end instead. The shard may have reused the seq of one of the link's deliveries, so the delivery's
+// outcome could settle the wrong message.
 func (a *attachState) checkRecovery(id uint64) bool {
 	if !a.sent {
 		a.recovery = id
@@ -40,7 +40,7 @@ func (a *attachState) checkRecovery(id uint64) bool {
 
 // Subscribe implements store.Store.
 func (c *Client) Subscribe(req store.SubscribeRequest, consumer store.Consumer) store.Subscription {
-	var source amqp.Source // a copy, and empty for a lookup
+	var source amqp.Source // a copy; stays empty for a lookup
 	if req.Source != nil {
 		source = *req.Source
 	}
@@ -95,7 +95,7 @@ func (s *subscription) open(deadline time.Time) {
 	}
 }
 
-// maxStartRetries is how many further OpenTimeouts a link may wait for its subscription to reach its start position.
+// maxStartRetries is how many further OpenTimeouts a link may wait for a new subscription to reach the requested start position.
 const maxStartRetries = 10
 
 // mayBeBackfilling reports whether opening may have timed out only because the shard is still indexing a long history.
@@ -113,7 +113,7 @@ func (s *subscription) openLink(ctx context.Context) error {
 	if filterErr != nil {
 		return filterErr
 	}
-	if s.req.Volatile { // it ends with its last link, whatever the source asks for
+	if s.req.Volatile { // a volatile subscription ends with its last link, whatever the source requests
 		src = &amqp.Source{
 			Address: src.Address, ExpiryPolicy: amqp.ExpireLinkDetach, Filter: src.Filter, DefaultOutcome: src.DefaultOutcome,
 			Capabilities: src.Capabilities,
@@ -123,7 +123,7 @@ func (s *subscription) openLink(ctx context.Context) error {
 		// The shard applies no-local as a selector that excludes this client's own messages.
 		expression, hasSelector = selector.Exclude(selector.HashClient(s.req.Owner, s.req.ContainerID), expression), true
 	}
-	// A link that gives only its subscription's name, or names it by property, need not repeat the selector.
+	// The selector need not be repeated by a link that gives no address, or names the subscription with PropertySubscription.
 	keepSelector := !hasSelector && (src.Address == "" || s.options.name != "")
 	req := &pb.OpenRequest{
 		Identity: s.identity(), Address: src.Address, Selector: expression, KeepSelector: keepSelector,
@@ -144,7 +144,7 @@ func (s *subscription) openLink(ctx context.Context) error {
 		return amqp.Errorf(amqp.ErrCondNotImplemented, "the subscription spans %d shards", len(r.Shards))
 	}
 	// s.shard is already set only for a shared subscription that is opened again by reopenLocked.
-	if s.shard != nil && s.shard.id != r.Shards[0] { // see openQueueLink
+	if s.shard != nil && s.shard.id != r.Shards[0] { // see checkSameShard
 		return amqp.Errorf(amqp.ErrCondResourceDeleted, "subscription %q was removed and has moved to another shard; attach again", r.Name)
 	}
 	s.info = store.SubscriptionInfo{Name: r.Name, Address: r.Address, Source: effectiveSource(src, r.Address, r.Selector, r.Terminus)}
@@ -164,10 +164,12 @@ func (s *subscription) openLink(ctx context.Context) error {
 	return nil
 }
 
-// requestOpen sends req to meta, which may ask the router to confirm two things. The request is repeated if they hold.
-//
-//   - If the link would read or replace a backlog of an address that it does not name, the user may receive from that (G13).
-//   - If the link would take the subscription over, its client is still there; see meta/takeover.go.
+// requestOpen sends req to meta. Meta may refuse req until the router confirms one of two conditions. If the condition holds,
+// requestOpen repeats req with the confirmation.
+//   - If the link would read or replace the backlog of an address that req does not name, the user must be allowed to receive
+//     from that address (G13).
+//   - If the link would take the subscription over from another link, the new link's client must still be connected; see
+//     meta/takeover.go.
 func (s *subscription) requestOpen(ctx context.Context, req *pb.OpenRequest) (*pb.OpenResponse, error) {
 	for {
 		r, err := queryMeta[*pb.OpenResponse](ctx, s.client, req)
@@ -193,7 +195,7 @@ func (s *subscription) requestOpen(ctx context.Context, req *pb.OpenRequest) (*p
 	}
 }
 
-// clientHasLeft reports whether the link has ended, or is about to because its client has closed the connection.
+// clientHasLeft reports whether the link has ended, or is about to end because its client has closed the connection.
 func (s *subscription) clientHasLeft() bool {
 	s.mu.Lock()
 	detached := s.ending.detached
@@ -201,8 +203,8 @@ func (s *subscription) clientHasLeft() bool {
 	return detached || s.req.ClientHasLeft()
 }
 
-// checkAddress returns an error unless the link may use the subscription that it has found on an address. The error does
-// not reveal the address.
+// checkAddress returns an error unless the link's user may receive from address, which is the address of an existing
+// subscription. The error does not reveal the address.
 func (s *subscription) checkAddress(address string) error {
 	if s.req.CheckAddress == nil || s.req.CheckAddress(address) == nil {
 		return nil
@@ -216,7 +218,7 @@ func (s *subscription) checkAddress(address string) error {
 		"user %q has a subscription of this name, but may not receive from its address here; an operator can remove it", s.req.Owner)
 }
 
-// join registers the link with its shard, unless it has been detached meanwhile.
+// join registers the link with its shard, unless the link was detached while opening.
 func (s *subscription) join(sh *shard) {
 	s.mu.Lock()
 	s.shard = sh
@@ -228,25 +230,25 @@ func (s *subscription) join(sh *shard) {
 	}
 	s.mu.Unlock()
 	if detached {
-		// Detach left the deletion or the report to this goroutine, because the subscription was not known yet.
+		// Detach did not know the subscription yet, so this goroutine must delete the subscription or report the detach to meta.
 		s.detachUnjoined()
 		return
 	}
-	s.client.applyEarlyLoss(s) // for the attach response
+	s.client.applyEarlyLoss(s) // so that the attach response includes the partition loss
 	sh.addLink(s)
 	s.mu.Lock()
 	ended := s.phase == finished
 	s.mu.Unlock()
 	s.client.applyEarlyLoss(s) // an update may have arrived before the link was registered
 	if ended {
-		sh.removeLink(s) // it ended before it was registered, so nothing else removes it
+		sh.removeLink(s) // the link ended before addLink, so nothing else removes it
 	} else if sh.stopped.Load() {
 		s.attachTimedOut()
 	}
 }
 
-// attachTimedOut refuses a link that its shard has not answered. Meta's response does not prove that the shard has a
-// leader, and for a queue it may come from the cache.
+// attachTimedOut refuses a link whose attach the shard has not answered. This can follow a successful open, because meta's
+// response does not prove that the shard has a leader, and the response for a queue may be cached.
 func (s *subscription) attachTimedOut() {
 	s.mu.Lock()
 	live := s.phase == joining || s.phase == attached
@@ -255,7 +257,7 @@ func (s *subscription) attachTimedOut() {
 		s.mu.Unlock()
 		return
 	}
-	// The attach may still reach a leader, so the link detaches in the usual way. Meta counts it as attached, too.
+	// The attach may still reach a leader, and meta counts the link as attached, so the link must detach in the usual way.
 	s.settleAll(detaching)
 	s.pending.ended = unavailable()
 	if s.shard.stopped.Load() {
@@ -315,7 +317,7 @@ func (s *subscription) refuse(err error) {
 		s.consumer.Refused(e)
 	}
 	if done != nil {
-		// A detach that wanted to delete the subscription has been waiting for meta's response.
+		// A Detach that was to delete the subscription has been waiting for meta's response.
 		done(e)
 	}
 }
@@ -332,7 +334,7 @@ func queryMeta[Resp proto.Message](ctx context.Context, c *Client, req proto.Mes
 	return resp, c.amqpError(req, err)
 }
 
-// amqpError converts the error of a call to meta, which may be nil.
+// amqpError converts the error of a call to meta into an error for an AMQP peer. It returns nil if err is nil.
 func (c *Client) amqpError(req proto.Message, err error) error {
 	var refused *rpc.Error
 	switch {
@@ -380,8 +382,9 @@ func effectiveSource(requested *amqp.Source, address, expression string, t *pb.T
 	return src
 }
 
-// editedFilters returns the filters in force for a link that asks for the selector from before an edit. If the selector was
-// removed, the response has one that is always true, because some clients fail if their filter is missing.
+// editedFilters returns the filters in force for a link that requests a selector which an operator has since changed to
+// expression. If the operator removed the selector, the result has the selector TRUE, because some clients fail if the attach
+// response omits their filter.
 func editedFilters(requested amqp.FilterSet, expression string) amqp.FilterSet {
 	filters := slices.Clone(requested)
 	_, text := selector.CutExcluded(expression)
@@ -392,7 +395,7 @@ func editedFilters(requested amqp.FilterSet, expression string) amqp.FilterSet {
 		}
 	}
 	if found && text == "" {
-		expression += " TRUE" // it may have a no-local prefix
+		expression += " TRUE" // expression may have a no-local prefix
 	}
 	return selector.ResponseFilters(filters, expression)
 }

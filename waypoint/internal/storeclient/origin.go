@@ -9,17 +9,18 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// maxNoticesPerUser bounds the notices that await a result. A rule sends one at a time, and repeats one that is refused.
+// maxNoticesPerUser bounds a user's notices that await a result. A notice is a publish without a message, with which a forwarding
+// rule reports the state of its subscription. A rule sends one notice at a time, and retries a refused notice.
 const maxNoticesPerUser = 64
 
-// noticeSlots counts those notices. They have no address, so Admit cannot hold them back, and one user could otherwise
-// keep the publish streams of all shards full (G15). The zero value is ready to use.
+// noticeSlots counts the notices that await a result. A notice has no address, so Admit cannot throttle it. Without this bound,
+// one user could keep the publish streams of all shards full (G15). The zero value is ready to use.
 type noticeSlots struct {
 	mu     sync.Mutex
 	byUser map[string]int
 }
 
-// take reports whether the user may send another notice. If so, release must follow.
+// take reports whether the user may send another notice. If so, the caller must call release later.
 func (n *noticeSlots) take(user string) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -42,11 +43,11 @@ func (n *noticeSlots) release(user string) {
 	}
 }
 
-// publishNotice passes a forwarding rule's notice to every shard that can have a subscription on its patterns.
+// publishNotice sends a forwarding rule's notice to every shard that can have a subscription on the rule's patterns.
 func (c *Client) publishNotice(p store.Publish) {
 	t := c.lease.table.Load()
 	if t.origin != fromMeta {
-		// The shard map is only a guess.
+		// The shard map is only a guess until meta has sent a table.
 		p.Receipt.Done(store.Result{Kind: store.Rejected, Err: errNoQuorum})
 		return
 	}
@@ -75,7 +76,7 @@ func (c *Client) publishNotice(p store.Publish) {
 	}
 }
 
-// jointReceipt passes on one result for several publishes, which is Committed only if all are.
+// jointReceipt combines the results of several publishes. The combined result is Committed only if every result is Committed.
 type jointReceipt struct {
 	done func(store.Result)
 
@@ -97,7 +98,8 @@ func (j *jointReceipt) Done(result store.Result) {
 	}
 }
 
-// addPartitionLoss completes a stamp from the shard, which does not know that loss.
+// addPartitionLoss adds the subscription's partition loss to a stamp from the shard. Meta counts that loss, so the shard does not
+// know it.
 func (s *subscription) addPartitionLoss(stamp *model.Stamp) {
 	stamp.Drops.Own += s.gaps.loss.UpperBound
 	stamp.Drops.Unknown += s.gaps.loss.PendingNodes
@@ -109,8 +111,8 @@ func (c *Client) WatchPattern(pattern string, except []string) func() bool {
 	for _, name := range except {
 		ignored = append(ignored, interest(rpc.SoleSubscriber(name)))
 	}
-	var found string    // overlaps the pattern; empty if the last search has failed
-	var searched uint64 // the epoch of that search
+	var found string    // an address that overlaps pattern; empty if the last search found none
+	var searched uint64 // the table's epoch at the last search
 	return func() bool {
 		t := c.lease.table.Load()
 		if slices.Contains(ignored, t.interest(found)) && t.epoch != searched {

@@ -13,7 +13,7 @@ import (
 func (s *subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
 	if modified, ok := state.(amqp.Modified); ok {
 		if _, err := modified.RetryDelay(time.Now().UnixMilli()); err != nil {
-			// An outcome has no answer, so only the end of the link can tell the consumer (G11).
+			// AMQP has no error response to an outcome, so the only way to report the error is to end the link (G11).
 			s.terminate(string(amqp.ErrCondInvalidField), "in a modified outcome, "+err.Error())
 			s.reportDetach(store.LinkDetach)
 			return
@@ -23,7 +23,7 @@ func (s *subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
 	defer s.mu.Unlock()
 	d := s.deliveries.unsettled(h)
 	if d == nil {
-		// The leader no longer wants the outcome of a superseded delivery, but the consumer waits for an answer.
+		// The leader no longer needs the outcome of a superseded delivery, but the consumer still waits for an answer.
 		if _, ok := s.deliveries.superseded[h]; ok && (state == nil || amqp.IsOutcome(state)) {
 			delete(s.deliveries.superseded, h)
 			s.ackTimeout.noteLateOutcome()
@@ -35,7 +35,7 @@ func (s *subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
 	if state != nil && !amqp.IsOutcome(state) {
 		return
 	}
-	s.ackTimeout.noteOutcome(d) // before settle, which may begin the next period
+	s.ackTimeout.noteOutcome(d) // must precede settle, which may start timing the next delivery
 	if state == nil {
 		// The consumer has settled without an outcome, so the source's default applies.
 		s.settleUncounted(d, s.defaultOutcome())
@@ -45,7 +45,7 @@ func (s *subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
 	s.shard.markDirty(s)
 }
 
-// Oversized implements store.Subscription. The message's counts do not change.
+// Oversized implements store.Subscription. The message's delivery-count and failure count do not change.
 func (s *subscription) Oversized(h store.Handle, size, limit uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -59,27 +59,27 @@ func (s *subscription) Oversized(h store.Handle, size, limit uint64) {
 	}
 }
 
-// supersede ends a delivery whose message the leader has sent again without waiting for its outcome, as it does after a seek.
-// The outcome no longer matters, so it is reported as unconfirmed as soon as the consumer has given it.
+// supersede ends a delivery whose message the leader has resent without waiting for an outcome, as happens after a seek. The old
+// delivery's outcome no longer matters, so it is reported as unconfirmed as soon as the consumer has settled.
 func (s *subscription) supersede(d *delivery) {
 	switch {
 	case !d.delivered:
-		s.returnHeldCopies() // d may be one of them
-		// The consumer never learns of it, so its credit is free for the new copy.
+		s.returnHeldCopies() // d may be a held copy
+		// The consumer never sees d, so the credit that d used is available for the new delivery.
 		if i := slices.Index(s.deliveries.waiting, d); i >= 0 {
 			s.deliveries.waiting = slices.Delete(s.deliveries.waiting, i, i+1)
 			s.credit.received--
 			s.shard.markDirty(s)
 		}
 	case d.outcome != nil:
-		// The consumer has settled it, and the leader's acknowledgment would no longer match any delivery.
+		// The consumer has settled d, but the leader's acknowledgment would no longer match any delivery.
 		s.reportUnconfirmed(s.handle(d))
 	default:
-		// The consumer still has it. Outcome answers when the consumer settles it.
+		// The consumer has not settled d yet. When it does, Outcome reports d as unconfirmed.
 		s.deliveries.addSuperseded(s.handle(d))
 	}
 	if d.outcome == nil {
-		s.releaseUndelivered(d) // frees its memory; the leader ignores the outcome
+		s.releaseUndelivered(d) // frees d's memory; the leader ignores the outcome
 	}
 }
 
@@ -90,8 +90,8 @@ func (s *subscription) reportUnconfirmed(h store.Handle) {
 	}
 }
 
-// settleUncounted settles a delivery with an outcome that the consumer did not choose for it. Such an outcome may raise
-// the delivery-count, but does not count toward max-deliveries.
+// settleUncounted settles a delivery with an outcome that the consumer did not choose explicitly. Such an outcome may raise the
+// delivery-count, but does not count toward max-deliveries.
 func (s *subscription) settleUncounted(d *delivery, state amqp.DeliveryState) {
 	s.settle(d, state)
 	if d.outcome.Flags&rpc.FlagFailed != 0 {
@@ -99,8 +99,7 @@ func (s *subscription) settleUncounted(d *delivery, state amqp.DeliveryState) {
 	}
 }
 
-// settle queues a delivery's outcome for the leader. It returns false if state is not
-// terminal.
+// settle queues a delivery's outcome for the leader. It returns false if state is not terminal.
 func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 	o := rpc.OutcomeItem{Seq: d.seq, Attempts: d.attempts}
 	switch v := state.(type) {
@@ -120,15 +119,16 @@ func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 	}
 	o.Flags |= timeoutFlags(d, &o)
 	if s.options.forwarder != 0 && o.Flags&rpc.FlagFailed != 0 {
-		// A bad uplink is no fault of the message, and must not take it to max-deliveries.
+		// The link belongs to a forwarding rule. A failing uplink is not the message's fault, so it must not count toward
+		// max-deliveries.
 		o.Flags |= rpc.FlagUncounted
 	}
 	if o.State != rpc.Accepted {
-		// Only an accepted delivery acknowledges partition loss, so a later one must carry it.
+		// Only an accepted delivery acknowledges partition loss, so a later delivery must carry the loss instead.
 		s.gaps.returned(d)
 	}
 	if len(o.Encoded) > smallOutcome && d.delivered {
-		// The client chooses the size of the details, and they stay until the commit, so they count as its memory (G7).
+		// The client chooses the size of the details, which stay in memory until the commit, so charge the client's user (G7).
 		d.outcomeSize = int32(len(o.Encoded))
 		s.memory.acquire(int64(d.outcomeSize))
 	}
@@ -136,8 +136,8 @@ func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 	d.outcome = &d.outcomeBuf
 	s.leader.unsent = append(s.leader.unsent, d)
 	s.ackTimeout.advance()
-	// Free the payload if the consumer never got it, or the link is ending. Otherwise delivery.Release frees it: a
-	// client can settle a message of which it has read only the start, and the router then still holds the payload.
+	// Free the payload if the consumer never got it, or if the link is ending. Otherwise leave that to delivery.Release, because
+	// a client can settle a message after reading only the start, while the router still holds the payload.
 	if !d.delivered || s.phase >= deleting {
 		s.free(d.size.Swap(0))
 	}
@@ -147,7 +147,7 @@ func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 	return true
 }
 
-// setModified translates a modified outcome into o, with up to limit bytes of details.
+// setModified translates a modified outcome into o, with up to limit bytes of encoded annotations.
 func setModified(o *rpc.OutcomeItem, m amqp.Modified, limit int) {
 	o.State = rpc.Modified
 	if m.DeliveryFailed {
@@ -159,21 +159,21 @@ func setModified(o *rpc.OutcomeItem, m amqp.Modified, limit int) {
 	if store.IsAbandoned(m) {
 		o.Flags |= rpc.FlagAbandoned
 	}
-	o.Delay, _ = m.RetryDelay(time.Now().UnixMilli()) // Outcome has refused a consumer's invalid delay
+	o.Delay, _ = m.RetryDelay(time.Now().UnixMilli()) // Outcome has already refused an invalid delay from a consumer
 	if o.Delay != 0 {
 		o.Flags |= rpc.FlagDelayed
 	}
-	// The delay is for this retry only, so it must not stay with the message.
+	// The delay applies to this retry only, so it must not be stored with the message.
 	m = m.WithoutRetryDelay()
 	if len(m.MessageAnnotations) > 0 {
 		o.Encoded = encodeOutcome(m, limit)
 	}
 }
 
-// smallOutcome is the size up to which the details of an outcome are not worth charging.
+// smallOutcome is the size up to which the details of an outcome (its error or annotations) are not charged to the user.
 const smallOutcome = amqp.ShortStateBytes
 
-// releaseOutcome ends the charge for the details of the outcome.
+// releaseOutcome releases the memory that settle charged for the details of the outcome.
 func (d *delivery) releaseOutcome() {
 	if d.outcomeSize > 0 {
 		d.sub.memory.release(int64(d.outcomeSize))
@@ -181,7 +181,7 @@ func (d *delivery) releaseOutcome() {
 	}
 }
 
-// releaseUndelivered returns a delivery that the consumer has not seen to the shard.
+// releaseUndelivered settles a delivery that the consumer has not seen as released, which returns the message to the shard.
 func (s *subscription) releaseUndelivered(d *delivery) {
 	d.msg = nil
 	s.settle(d, amqp.Released{})
@@ -204,7 +204,8 @@ func encodeOutcome(state amqp.DeliveryState, limit int) []byte {
 	return amqp.AppendState(nil, amqp.ShortenState(state, limit))
 }
 
-// maybeSeen is the outcome of a delivery that the consumer may have seen and gave no outcome for (G4).
+// maybeSeen is the outcome for a delivery that the consumer may have seen, but gave no outcome for. It raises the delivery-count
+// (G4).
 var maybeSeen = amqp.Modified{DeliveryFailed: true}
 
 // defaultOutcome returns the source's default outcome, or maybeSeen if the source has none.

@@ -8,19 +8,20 @@ import (
 )
 
 const (
-	// maxParked bounds a parkedSet.
+	// maxParked bounds the positions in a parkedSet.
 	maxParked = 128 << 10
-	// parkedPerRecord is how many positions take about recordBytes.
+	// parkedPerRecord is how many positions are charged as one delivery record, because together they take about recordBytes.
 	parkedPerRecord = 16
 )
 
-// parkedSet holds the positions that the consumer declared undeliverable here, so that a new leader can be told. It may
-// include messages that have been settled or dropped since.
+// parkedSet holds the positions of the messages that the consumer declared undeliverable-here. The link sends the set to each new
+// leader, which then does not offer those messages to the link. The set may include messages that have since been settled or
+// dropped.
 //
-// When it is full, it forgets the half that was added first. A new leader then offers those messages to the link once more.
+// When the set is full, the older half is evicted, and a new leader offers the evicted messages to the link once more.
 type parkedSet struct {
 	recent, earlier map[uint64]struct{} // each has at most half of maxParked
-	charged         int                 // in records
+	charged         int                 // the current charge to the user, in records
 }
 
 func (p *parkedSet) add(seq uint64) {
@@ -45,7 +46,7 @@ func (p *parkedSet) clear() {
 	p.earlier = nil
 }
 
-// charge brings the user's charge for the set up to date.
+// charge updates the user's charge to match the size of the set.
 func (p *parkedSet) charge(account *recordAccount) {
 	records := (len(p.recent) + len(p.earlier)) / parkedPerRecord
 	if records != p.charged {
@@ -54,7 +55,8 @@ func (p *parkedSet) charge(account *recordAccount) {
 	}
 }
 
-// undeliverable excludes oversized messages: a new leader offers each once more, and so learns why it waits.
+// undeliverable reports whether d's outcome is undeliverable-here. Oversized messages are excluded, so that a new leader offers
+// each of them once more and thereby learns why the message is waiting.
 func undeliverable(d *delivery) bool {
 	return d.outcome != nil && d.outcome.State == rpc.Modified &&
 		d.outcome.Flags&(rpc.FlagUndeliverable|rpc.FlagOversized) == rpc.FlagUndeliverable

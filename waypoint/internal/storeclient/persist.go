@@ -12,17 +12,18 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// A router persists its table before it acknowledges the table's epoch. Meta activates a subscription once every router
-// with a lease has acknowledged it, so after a restart without a quorum the router still knows every address that meta
-// relies on it to know.
+// A router persists its address table before it acknowledges the table's epoch. Meta activates a subscription once every router
+// with a lease has acknowledged the epoch that added the subscription. So a router that restarts without a quorum still knows
+// every address that meta relies on it to know.
 //
-// The file is a cache of meta's state. A missing or corrupt file is safe, because a router that knows nothing rejects
-// every topic publish. An outdated file is not, so a router that cannot write the file deletes it.
+// The file is a cache of meta's state. A missing or corrupt file is safe, because a router without a table rejects every topic
+// publish. An outdated file is unsafe, because it may lack a durable address. So if the router cannot write the file, the router
+// deletes the file.
 
 // tableFile is the name of the persisted table in the data directory.
 const tableFile = "addresses"
 
-// DiscardTable deletes the persisted table in dir, if there is one. No client may be using dir.
+// DiscardTable deletes the persisted table in dir, if there is one. No Client may be using dir.
 func DiscardTable(dir string) error {
 	if err := os.Remove(filepath.Join(dir, tableFile)); !errors.Is(err, fs.ErrNotExist) {
 		return err
@@ -34,9 +35,9 @@ func DiscardTable(dir string) error {
 type origin uint8
 
 const (
-	fromMeta   origin = iota // received by this process
-	fromDisk                 // persisted by an earlier process; it has neither an epoch nor the shard map
-	fromConfig               // only the configured policy: any address may be durable
+	fromMeta   origin = iota // received from meta by this process
+	fromDisk                 // persisted by an earlier process; has neither an epoch nor the shard map
+	fromConfig               // has only the configured policy, so any address may be durable
 )
 
 // savedTable is the content of tableFile.
@@ -54,8 +55,8 @@ func encodedAuth(g *auth.Guard) []byte {
 	return nil
 }
 
-// loadTable reads the persisted table, decodes its policy, and gives its users to the guard. It returns nil if there is no
-// usable table.
+// loadTable reads the persisted table, decodes the policy, and loads the persisted users into guard. It returns nil if there is
+// no usable table.
 func loadTable(f *stateFile, guard *auth.Guard, log *slog.Logger) (*savedTable, *model.Policy) {
 	var s savedTable
 	err := f.load(&s)
@@ -92,7 +93,7 @@ func (l *lease) persist(t *addressTable) {
 		return savedTable{Policy: t.policy.Encode(), Addresses: t.addresses(), Auth: encodedAuth(l.client.cfg.Guard)}
 	}, func(err error) {
 		if err != nil && l.file.remove() != nil {
-			// An outdated file remains, so the epoch must not be acknowledged. The file retries the write.
+			// An outdated file remains, so the epoch must not be acknowledged. stateFile retries the write.
 			return
 		}
 		l.mu.Lock()

@@ -62,10 +62,10 @@ func (c *Client) EachBrokerRule(visit func(rule *model.BrokerRule, shard uint32)
 	}
 }
 
-// ReverseBacklogs is model.Policy.Returns for the policy that this router has received.
+// ReverseBacklogs is model.Policy.ReverseBacklogs for the policy that this router has received.
 func (c *Client) ReverseBacklogs(rule string) []string { return c.policyView().ReverseBacklogs(rule) }
 
-// Deduplication implements store.Store. The window is at most what a shard can remember.
+// Deduplication implements store.Store. The window is capped at Config.MaxDedupMessages, the most that a shard can remember.
 func (c *Client) Deduplication(address string) store.Deduplication {
 	d := c.policyView().Deduplication(address)
 	d.Window.Messages = min(d.Window.Messages, c.cfg.MaxDedupMessages)

@@ -12,29 +12,30 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// pressureDivisor divides the bounds of a publish stream while its shard is at rpc.LevelLow or above.
+// pressureDivisor divides the bounds of a publish stream while its shard is at rpc.LevelLow or above. For example, bounds of 8192
+// messages and 16 MiB become 128 messages and 256 KiB.
 const pressureDivisor = 64
 
-// refusals holds the publishes that a shard refuses.
+// refusals describes which publishes a shard currently refuses, so that Admit can reject such publishes locally.
 type refusals struct {
 	mu        sync.RWMutex
-	all       *amqp.Error  // if set, every publish is refused with it
-	addresses refusalIndex // the views without a selector
-	selected  refusalIndex // the views with one
+	all       *amqp.Error  // if set, the error for every publish
+	addresses refusalIndex // the refused views without a selector
+	selected  refusalIndex // the refused views with a selector
 }
 
 // refusedView is the address and the selector of a full subscription.
 type refusedView struct {
-	address  string // or a pattern or list
-	text     string // of the selector
+	address  string // may also be a pattern or a list of addresses
+	text     string // the text of the selector
 	selector *selector.Selector
 	err      *amqp.Error
 }
 
-// refusedViews is immutable, because an admission uses it without a lock.
+// refusedViews is immutable, because a store.Admission uses the slice without a lock.
 type refusedViews []*refusedView
 
-// check is the store.Admission.Check of the address.
+// check implements store.Admission.Check. It returns the error of the first view whose selector matches the message.
 func (s refusedViews) check(client selector.ClientHash, head *amqp.Sections) *amqp.Error {
 	message := selector.NewMessage(head)
 	for _, x := range s {
@@ -45,7 +46,7 @@ func (s refusedViews) check(client selector.ClientHash, head *amqp.Sections) *am
 	return nil
 }
 
-// refusalIndex holds each view under every element of its address.
+// refusalIndex indexes the refused views by address. A view whose address is a list is indexed under every element of the list.
 type refusalIndex struct{ model.PatternMap[refusedViews] }
 
 // update replaces the refusal of a view, or removes it if v.err is nil.
@@ -64,7 +65,8 @@ func (x *refusalIndex) update(v *refusedView) {
 	}
 }
 
-// lookUp returns the error for all publishes to an address, or else the views whose selectors refuse some of them.
+// lookUp returns an error if every publish to address is refused. Otherwise lookUp returns the views with a selector, which
+// refuse only matching messages.
 func (r *refusals) lookUp(address string) (selected refusedViews, err *amqp.Error) {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
@@ -76,7 +78,7 @@ func (r *refusals) lookUp(address string) (selected refusedViews, err *amqp.Erro
 	}
 	r.selected.Each(address, func(views refusedViews) bool {
 		if selected == nil {
-			selected = slices.Clip(views) // so that append copies it
+			selected = slices.Clip(views) // so that append copies the shared slice
 		} else {
 			selected = append(selected, views...)
 		}
@@ -104,7 +106,8 @@ func (c *Client) Pressure(address string) store.Pressure {
 	return store.Pressure{Level: min(store.PressureLevel(p.Level), store.PressureFull), Reason: p.Reason.String()}
 }
 
-// shardPressure returns the pressure that the leader of a durable address's shard last reported.
+// shardPressure returns the pressure last reported by the leader of the shard that stores address, or zero if address is not
+// durable.
 func (c *Client) shardPressure(address string) rpc.Pressure {
 	if c.pressured.Load() == 0 {
 		return rpc.Pressure{}
@@ -128,7 +131,7 @@ func (s *shard) bounds() (messages int, bytes int64) {
 	return max(cfg.StreamMessages/pressureDivisor, 1), max(cfg.StreamBytes/pressureDivisor, 1)
 }
 
-// handleAddressStatus applies a change in the addresses that the shard refuses, and in its pressure.
+// handleAddressStatus applies the leader's update of the refused addresses and of the shard's pressure.
 func (s *shard) handleAddressStatus(m *pb.AddressStatus) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -159,10 +162,11 @@ func (s *shard) handleSelectorStatus(m *pb.SelectorStatus) {
 	s.updateRefusals(s.pressure, func(r *refusals) { r.selected.update(view) })
 }
 
-// clearViews removes the refusals caused by limits. The caller holds r.mu.
+// clearViews removes the refusals that are caused by the limits of subscriptions. The caller holds r.mu.
 func (r *refusals) clearViews() { r.addresses, r.selected = refusalIndex{}, refusalIndex{} }
 
-// updateRefusals sets the pressure and changes the refusals. The next step notifies the router. The caller holds s.mu.
+// updateRefusals sets the pressure to p and applies change to the refusals. The shard's next step notifies the router. The caller
+// holds s.mu.
 func (s *shard) updateRefusals(p rpc.Pressure, change func(*refusals)) {
 	next := s.refusals.Load()
 	if next == nil {
@@ -178,7 +182,7 @@ func (s *shard) updateRefusals(p rpc.Pressure, change func(*refusals)) {
 	isEmpty := next.all == nil && next.addresses.Len()+next.selected.Len() == 0
 	next.mu.Unlock()
 	if isEmpty {
-		next = nil // the fast path of admit
+		next = nil // enables the fast path of admit
 	}
 	if old := s.refusals.Swap(next); old != nil || next != nil {
 		s.admissionChanged = true
@@ -188,7 +192,7 @@ func (s *shard) updateRefusals(p rpc.Pressure, change func(*refusals)) {
 	}
 }
 
-// setPressure changes the bounds of the publish stream. The caller holds s.mu.
+// setPressure records a new pressure, which may change the bounds of the publish stream. The caller holds s.mu.
 func (s *shard) setPressure(p rpc.Pressure) {
 	switch {
 	case s.pressure.Level == rpc.LevelOK:

@@ -8,13 +8,14 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// Waiting returns the groups whose leader has made no progress on this client's work since the previous call: there is
-// no session, or a publish, an upload, an outcome or a lease renewal is outstanding and none of its kind was answered.
-// A refusal is an answer, and work that backpressure keeps from being sent is not outstanding.
+// Waiting returns the Raft groups whose leader has made no progress on this client's work since the previous call. That is so if
+// the client has no session with the leader, or if requests of one kind (publishes, uploads, outcomes or lease renewals) are
+// outstanding and none was answered. A refusal counts as an answer. Work that is unsent because of backpressure is not
+// outstanding.
 //
 // Only one goroutine may call Waiting.
 func (c *Client) Waiting() (groups []uint32) {
-	// The client renews continuously, so there is always work; the gaps between renewals are far below the stall timeout.
+	// A lease renewal always counts as outstanding, because the interval between renewals is far below the stall timeout.
 	if c.lease.progress.sample(true) {
 		groups = append(groups, rpc.MetaGroup)
 	}
@@ -28,8 +29,8 @@ func (c *Client) Waiting() (groups []uint32) {
 
 // progress tracks one kind of request to a leader.
 type progress struct {
-	responded   atomic.Bool // since the previous sample
-	outstanding bool        // at the previous sample
+	responded   atomic.Bool // a response has arrived since the previous sample
+	outstanding bool        // requests were outstanding at the previous sample
 }
 
 // sample reports whether requests have been outstanding, without a response, since the previous sample.
@@ -42,7 +43,8 @@ func (p *progress) sample(outstanding bool) (waiting bool) {
 // shardProgress tracks each kind of request separately, so that progress of one kind does not hide a stall of another.
 type shardProgress struct {
 	publishes, parts, outcomes progress
-	// outcomesSent is set when outcomes are sent and cleared when all are committed. It saves scanning idle links.
+	// outcomesSent is set when outcomes are sent, and cleared when all are committed. While it is clear, waiting need not scan
+	// the links.
 	outcomesSent atomic.Bool
 }
 
@@ -70,7 +72,7 @@ func (s *shard) waiting() bool {
 		links = s.linkList()
 	}
 	s.mu.Unlock()
-	// The links are locked only now, because their locks precede s.mu.
+	// The links are checked after unlocking s.mu, because subscription.mu precedes shard.mu in the lock order.
 	uncommitted := slices.ContainsFunc(links, (*subscription).hasUncommittedOutcome)
 	if uncommitted {
 		p.outcomesSent.Store(true)

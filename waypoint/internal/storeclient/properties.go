@@ -22,15 +22,17 @@ const (
 	PropertyStart        = amqp.Symbol("posthouse:start")        // where a new subscription starts; see startOf
 	PropertyForward      = amqp.Symbol("posthouse:forward")      // marks the link of a forwarding rule
 	PropertyLowerLimits  = amqp.Symbol("posthouse:lower-limits") // "allow" or "refuse"
-	// PropertyStartIgnored replaces PropertyStart in the attach response, with the reason.
+	// PropertyStartIgnored replaces PropertyStart in the attach response if the requested start was ignored. The value is the
+	// reason.
 	PropertyStartIgnored = amqp.Symbol("posthouse:start-ignored")
-	// PropertyStartAdjusted says in the attach response why PropertyStart differs from the request.
+	// PropertyStartAdjusted explains in the attach response why PropertyStart differs from the requested start.
 	PropertyStartAdjusted = amqp.Symbol("posthouse:start-adjusted")
 
-	// These answer PropertyForward, with the subscription's ID and whether the link has created it.
+	// These properties answer PropertyForward in the attach response, with the subscription's ID and whether the link has created
+	// the subscription.
 	propertyForwardBacklog = amqp.Symbol("posthouse:forward-backlog")
 	propertyForwardCreated = amqp.Symbol("posthouse:forward-created")
-	// propertyForwardNotice is part of the state of such a link.
+	// propertyForwardNotice reports the subscription's state to a forwarding rule, as an encoded model.Stamp.
 	propertyForwardNotice = amqp.Symbol("posthouse:forward-notice")
 )
 
@@ -44,15 +46,15 @@ const (
 	PropertyBacklogAge      = amqp.Symbol("posthouse:backlog-age") // of the oldest message, in milliseconds
 	PropertyGapMessages     = amqp.Symbol("posthouse:gap-messages")
 	PropertyGapTotal        = amqp.Symbol("posthouse:gap-total")
-	// The part of gap-total that bypassed the subscription during partitions, as an upper bound, and the number of
-	// routers that have not reported their share yet.
+	// An upper bound on the part of gap-total that bypassed the subscription during partitions, and the number of nodes that have
+	// not reported their count yet.
 	PropertyGapPartitioned        = amqp.Symbol("posthouse:gap-partitioned")
 	PropertyGapPartitionedUnknown = amqp.Symbol("posthouse:gap-partitioned-unknown")
-	// The cause of an unacknowledged gap of unknown size. It is absent if there is none.
+	// The cause of an unacknowledged gap of unknown size. The property is absent if there is no such gap.
 	PropertyGapUnknownCause = amqp.Symbol("posthouse:gap-unknown-cause")
 	// Whether an operator has paused delivery.
 	PropertyPaused = amqp.Symbol("posthouse:paused")
-	// False while the link stands by because of max-active-consumers.
+	// False while the link is a standby because of max-active-consumers.
 	PropertyActive = amqp.Symbol("posthouse:active")
 )
 
@@ -62,7 +64,7 @@ type linkOptions struct {
 	start  string // a model.Start, or empty
 	limits model.Limits
 
-	forwarder         uint64 // see PropertyForward
+	forwarder         uint64 // the value of PropertyForward; 0 unless the link belongs to a forwarding rule
 	refuseLowerLimits bool   // see PropertyLowerLimits
 }
 
@@ -112,7 +114,7 @@ func parseProperties(props map[amqp.Symbol]any) (linkOptions, error) {
 				err = fmt.Errorf("%q: must be keep or remove", s)
 			}
 		default:
-			// Any other key with the prefix must name a limit. parseLimit refuses an unknown one.
+			// Any other key with the prefix must name a limit. parseLimit refuses an unknown name.
 			err = parseLimit(&a.limits, key, value)
 		}
 		if err != nil {
@@ -198,15 +200,14 @@ func startProperties(requested string, r *pb.OpenResponse) map[amqp.Symbol]any {
 	switch {
 	case requested == "":
 		return nil
-	case r.Created, r.Gen == 1 && r.Start == requested: // the request that created it may have timed out
+	case r.Created, r.Gen == 1 && r.Start == requested: // an earlier request may have created the subscription and timed out
 		return map[amqp.Symbol]any{PropertyStart: requested}
 	}
 	return map[amqp.Symbol]any{PropertyStartIgnored: "the subscription exists, having started at " + cmp.Or(r.Start, "latest") +
 		", and continues with its backlog; move it with posthouse subscription seek"}
 }
 
-// adjustStart corrects the properties of an attach response if the link's subscription lacks messages since its
-// position.
+// adjustStart corrects the properties of an attach response if not every message since the requested start position is retained.
 func adjustStart(p map[amqp.Symbol]any, s subscriptionState) {
 	if requested, ok := p[PropertyStart]; ok && s.StartAdjusted {
 		p[PropertyStart] = "earliest"
@@ -289,14 +290,16 @@ func millisOf(v any) (uint64, error) {
 
 // subscriptionState is the state of a subscription as reported to its subscriber.
 type subscriptionState struct {
-	Messages, Bytes uint64        // the backlog
+	Messages, Bytes uint64        // the size of the backlog
 	OldestAge       time.Duration // age of the oldest message in the backlog
-	GapMessages     uint64        // dropped and not yet acknowledged by the subscriber
-	GapTotal        uint64        // dropped since the subscription was created
-	GapAcknowledged uint64        // as in pb.SubscriptionStatus
-	PartitionLoss   uint64        // the part of GapTotal that bypassed the subscription during partitions; an upper bound
-	PendingNodes    uint64        // partitioned routers that have not reported their count yet
-	UnknownGap      model.Cause   // see model.Gap.UnknownCause
+	GapMessages     uint64        // dropped messages whose gap the subscriber has not acknowledged yet
+	// GapTotal counts the messages dropped since the subscription was created or, after a seek, since the last seek, including
+	// the messages that the seek skipped. currentState adds the partition loss to GapTotal and GapMessages.
+	GapTotal        uint64
+	GapAcknowledged uint64      // as in pb.SubscriptionStatus
+	PartitionLoss   uint64      // the part of GapTotal that bypassed the subscription during partitions; an upper bound
+	PendingNodes    uint64      // partitioned nodes that have not reported their count yet
+	UnknownGap      model.Cause // see model.Gap.UnknownCause
 	Limits          model.Limits
 	Paused          bool
 	Standby         bool
@@ -304,14 +307,14 @@ type subscriptionState struct {
 	Shared          bool
 	Address         string       // empty unless the subscription was edited
 	StoredAddresses string       // as in pb.SubscriptionStatus
-	Notice          *model.Stamp // nil unless the link forwards
+	Notice          *model.Stamp // nil unless the link belongs to a forwarding rule
 }
 
 func stateOf(s *pb.SubscriptionStatus) subscriptionState {
 	s = cmp.Or(s, new(pb.SubscriptionStatus))
 	limits, _ := model.DecodeLimits(s.Limits) // Unreadable limits count as unset; the shard enforces its own.
 	var notice *model.Stamp
-	if stamp, err := model.ParseStamp(s.Notice); err == nil { // it is empty unless the link forwards
+	if stamp, err := model.ParseStamp(s.Notice); err == nil { // s.Notice is empty unless the link belongs to a forwarding rule.
 		notice = &stamp
 	}
 	return subscriptionState{
@@ -338,7 +341,7 @@ func attachProperties(name string, s subscriptionState) map[amqp.Symbol]any {
 	return p
 }
 
-// flowProperties returns the state as link properties, which for some client libraries is the only way to read it.
+// flowProperties returns the state as link properties, because some client libraries offer no other way to read the state.
 func (s subscriptionState) flowProperties() map[amqp.Symbol]any {
 	p := map[amqp.Symbol]any{
 		PropertyBacklogMessages: s.Messages, PropertyBacklogBytes: s.Bytes, PropertyBacklogAge: uint64(s.OldestAge.Milliseconds()),

@@ -19,16 +19,16 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// queueOpener asks meta to create a queue when it is first used, and caches the responses. Publishers ignore the
-// response and wait until the address table lists the queue, which gives them the same guarantee as for any durable
-// address. Receivers need the subscription's ID from the response.
+// queueOpener asks meta to create a queue on first use, and caches the responses. A publisher ignores a successful response and
+// waits until the address table lists the queue, which gives the same guarantee as for any durable address. A receiver needs the
+// subscription's ID from the response.
 type queueOpener struct {
 	mu      sync.Mutex
 	calls   map[store.QueueRequest]*queueCall
-	pending uint64 // calls that have not completed
+	pending uint64 // number of calls that have not completed
 
 	workers  *userWorkers // perform the calls
-	awaiting *userWorkers // wait for them on behalf of links; see createQueue
+	awaiting *userWorkers // wait for the calls on behalf of links; see createQueue
 
 	onQueue atomic.Pointer[func(address string)]
 }
@@ -39,13 +39,13 @@ type queueCall struct {
 	done      chan struct{} // closed once the fields below are set
 	response  *pb.OpenQueueResponse
 	err       *amqp.Error // why the queue could not be opened
-	errExpiry time.Time   // err is cached until then
+	errExpiry time.Time   // when the cached err expires
 }
 
 const (
 	// maxQueueWorkers bounds one user's concurrent requests to meta.
 	maxQueueWorkers = 32
-	// maxQueueCalls bounds pending and cached calls together. A publisher can name a new address in every message.
+	// maxQueueCalls bounds the pending and cached calls together, because a publisher can name a new address in every message.
 	maxQueueCalls = 4096
 	// queueErrorTTL is how long a refusal is cached.
 	queueErrorTTL = time.Second
@@ -60,15 +60,14 @@ func (call *queueCall) completed() bool {
 	}
 }
 
-// openQueue returns the pending or cached call for a request, or starts one. With fresh set, it ignores a cached
-// success.
+// openQueue returns the pending or cached call for a request, or starts a new call. If fresh is set, a cached success is ignored.
 func (c *Client) openQueue(request store.QueueRequest, fresh bool) *queueCall {
 	r := &c.queues
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	call := r.calls[request]
 	if call != nil {
-		// Share a pending call. Its other fields may be read only once it has completed.
+		// Share a pending call. call.response and call.err may be read only after the call has completed.
 		if !call.completed() {
 			return call
 		}
@@ -80,7 +79,7 @@ func (c *Client) openQueue(request store.QueueRequest, fresh bool) *queueCall {
 		}
 	}
 	call = &queueCall{request: request, done: make(chan struct{})}
-	// The claim fails at the bound, and earlier for a user who has most of the pending calls.
+	// The claim fails at maxQueueCalls, or earlier for a user who has most of the pending calls.
 	pending := account.Claim{
 		User: request.User, Amount: 1, Held: uint64(r.workers.count(request.User)), Total: r.pending, Bound: maxQueueCalls,
 	}
@@ -108,7 +107,7 @@ var errTooManyQueueCalls = func() *amqp.Error {
 	return err
 }()
 
-// evict removes completed calls, up to half of all. The caller holds r.mu.
+// evict removes completed calls until the cache has shrunk by half, or no completed call is left. The caller holds r.mu.
 func (r *queueOpener) evict() {
 	before := len(r.calls)
 	for request, call := range r.calls {
@@ -132,7 +131,8 @@ func (c *Client) runQueueCall(call *queueCall) {
 	c.onAdmission.call()
 }
 
-// requestQueue retries until meta responds, and publishers wait meanwhile. It fails once the router is partitioned.
+// requestQueue asks meta to open the queue, and retries until meta responds or the router is partitioned. Publishers wait
+// meanwhile.
 func (c *Client) requestQueue(call *queueCall) *amqp.Error {
 	for {
 		ctx, cancel := context.WithTimeout(c.ctx, c.cfg.OpenTimeout)
@@ -153,8 +153,8 @@ func (c *Client) requestQueue(call *queueCall) *amqp.Error {
 	}
 }
 
-// awaitQueueInTable waits briefly until the address table lists the queue. It already does when meta responds, unless
-// the router is still acquiring its lease.
+// awaitQueueInTable waits up to a second for the address table to list the queue. The table already lists the queue when meta
+// responds, unless the router is still acquiring its lease.
 func (c *Client) awaitQueueInTable(address string) {
 	for range 50 {
 		if in := c.lease.table.Load().interest(address); in == queueInterest || in == boundInterest {
@@ -190,7 +190,7 @@ func (c *Client) AdmitQueue(request store.QueueRequest) store.Admission {
 	if c.isQueue(request.Address) {
 		switch admission := c.Admit(request.Address); {
 		case admission.MissingQueue:
-			request.AutoCreate = false // the policy declares it, so all of the user's links can share one call
+			request.AutoCreate = false // the policy declares the queue, so all of the user's links can share one call
 		case admission.Queue, admission.Kind == store.Wait, admission.Kind == store.Reject:
 			return admission
 		}
@@ -207,11 +207,11 @@ func (c *Client) ResolveQueue(request store.QueueRequest, done func(bool, *amqp.
 	return request.AutoCreate
 }
 
-// createQueue auto-creates the queue at an address. It calls done on another goroutine, within Config.OpenTimeout. After
-// a nil error, every router with a lease stores publishes to the address.
+// createQueue auto-creates the queue at an address, and calls done on another goroutine within Config.OpenTimeout. If done gets
+// nil, every router with a lease stores publishes to the address.
 func (c *Client) createQueue(request store.QueueRequest, done func(*amqp.Error)) {
 	if c.queues.awaiting.count(request.User) >= maxQueueCalls {
-		// The bound on links does not cover these jobs, which outlast a link that detaches.
+		// The bound on links does not cover these jobs, because a job continues after the link has detached.
 		go done(errTooManyQueueCalls)
 		return
 	}
@@ -246,8 +246,8 @@ func (c *Client) notifyQueues(added []string) {
 	}
 }
 
-// openQueueLink attaches a receiver to the subscription that all receivers of a queue share. Meta does not track such
-// links, so the router numbers them itself.
+// openQueueLink attaches a receiver to the subscription that all receivers of a queue share. Meta does not track such links, so
+// the router assigns their generations itself.
 func (s *subscription) openQueueLink(ctx context.Context) error {
 	if s.options.limits != (model.Limits{}) {
 		return amqp.Errorf(amqp.ErrCondNotAllowed, "%q is a queue, and one consumer cannot set its limits; "+
@@ -281,7 +281,7 @@ func (s *subscription) openQueueLink(ctx context.Context) error {
 		return err
 	}
 	s.info = store.SubscriptionInfo{Name: call.response.Name, Source: *s.req.Source}
-	// The response may be cached; join applies later updates.
+	// A cached response may have an outdated partition loss; join applies later updates.
 	s.gaps.loss = rpc.PartitionLossFromProto(call.response.Loss)
 	s.gaps.ackedLoss = rpc.PartitionLossFromProto(call.response.AckedLoss)
 	s.link = linkID{call.response.Sub, s.client.queueLinks.Add(1)}
@@ -289,11 +289,11 @@ func (s *subscription) openQueueLink(ctx context.Context) error {
 	return nil
 }
 
-// mayReuse reports whether a cached response is good enough for a new link. At worst, the shard then finds the queue gone.
+// mayReuse reports whether a new link may use a cached response. At worst, the shard then reports that the queue is gone.
 func (s *subscription) mayReuse(cached *pb.OpenQueueResponse) bool {
 	t := s.client.lease.table.Load()
 	address := s.req.Source.Address
-	hasMoved := cached.Shard != t.shardOf(address).id // it was removed, and its namespace has changed since
+	hasMoved := cached.Shard != t.shardOf(address).id // The queue was removed, and the address's namespace has changed since.
 	isPlain := !cached.Bound && t.interest(address) != boundInterest && cached.Claim == nil
 	return isPlain && !hasMoved
 }
@@ -307,7 +307,8 @@ func (s *subscription) checkClaim(queue *pb.OpenQueueResponse) error {
 	return s.client.amqpError(nil, rpc.ErrClaimed(queue.Name))
 }
 
-// checkSameShard refuses a reopened link that would change its shard, whose goroutine may still have work for it.
+// checkSameShard refuses a reopened link that would move to another shard, because the old shard's goroutine may still have work
+// for the link.
 func (s *subscription) checkSameShard(shard uint32) error {
 	if s.shard == nil || s.shard.id == shard {
 		return nil
@@ -315,11 +316,11 @@ func (s *subscription) checkSameShard(shard uint32) error {
 	return amqp.Errorf(amqp.ErrCondResourceDeleted, "queue %q was removed and has moved to another shard; attach again", s.req.Source.Address)
 }
 
-// openBoundLink attaches a receiver to a bound queue, as to any shared subscription that it knows only by name. So its user
-// must also be allowed to receive from the addresses of the bindings (G13).
+// openBoundLink attaches a receiver to a bound queue, in the same way as to a shared subscription for which the link gives only a
+// name. The user must therefore also be allowed to receive from the addresses of the bindings (G13).
 func (s *subscription) openBoundLink(ctx context.Context, name string) error {
 	if s.shard != nil {
-		// The link was reopened, and could not change its shard. A new one takes its place.
+		// The link was reopened, and cannot move to another shard. A new link must replace it.
 		return amqp.Errorf(store.CondQueueBound, "the queue %q is now bound; attach again", name)
 	}
 	r, err := s.requestOpen(ctx, &pb.OpenRequest{
@@ -340,10 +341,10 @@ func (s *subscription) openBoundLink(ctx context.Context, name string) error {
 // maxReopens bounds how often one link is reopened.
 const maxReopens = 3
 
-// reopenLocked prepares to open a queue or a subscription again, after it was deleted or taken for unused before
-// the link had reached the shard. It returns false if the link cannot be reopened.
+// reopenLocked prepares to open a queue or subscription again, because it was deleted or considered unused before the link
+// reached the shard. The result is false if the link cannot be reopened.
 func (s *subscription) reopenLocked() bool {
-	// Only a joining link can start over unnoticed. After that, the consumer gets its attach response.
+	// Only a joining link can start over without the consumer noticing. In later phases the consumer gets its attach response.
 	if s.phase != joining || s.attach.reopens == maxReopens || s.ending.detached {
 		return false
 	}
@@ -354,7 +355,8 @@ func (s *subscription) reopenLocked() bool {
 	r := &s.client.queues
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	// Drop the cached response that led to the ended subscription. One that names another is newer, and stays.
+	// Evict the cached response that named the ended subscription. A response that names another subscription is newer, and
+	// stays.
 	if call := r.calls[store.QueueRequest{Address: s.req.Source.Address, User: s.req.Owner}]; call != nil && call.completed() &&
 		call.response.GetSub() == s.link.sub {
 		delete(r.calls, call.request)

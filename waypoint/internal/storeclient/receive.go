@@ -31,15 +31,15 @@ func (s *shard) Opened(session *rpc.Session, w *pb.Welcome) {
 		s.recovery = w.Recovery
 		s.window = deliveryWindow{}
 		s.resumeUploads()
-		// The leader knows no link in this session yet, so the next step attaches them all.
+		// The leader knows none of the links in a new session, so have the next step attach every link.
 		s.dirty = s.linkList()
 		s.reattaching = true
 		for _, sub := range s.dirty {
 			sub.marks.isDirty = true
 		}
-		// An earlier generation must send its outcomes before a later one attaches.
+		// An earlier generation of a subscription must send its outcomes before a later generation attaches.
 		slices.SortFunc(s.dirty, func(a, b *subscription) int { return a.link.compare(b.link) })
-		// A session starts without refusals. The leader sends those that still apply.
+		// A session starts without refusals. The leader resends the refusals that still apply.
 		s.updateRefusals(rpc.PressureFromProto(w.Pressure), (*refusals).clearViews)
 		s.leaderless.Store(false)
 		s.stopped.Store(false)
@@ -104,8 +104,8 @@ func (s *shard) receive(session *rpc.Session, m rpc.Message) error {
 	case *pb.SelectorStatus:
 		s.handleSelectorStatus(m)
 	case *rpc.Deliver:
-		// handleDeliver charges the user's memory before the window counts the delivery. A step that extends the window
-		// then also sees whether the user has lost its credit for lack of memory; see deliveryMemory.
+		// handleDeliver must charge the user's memory before the window counts the delivery. A step that extends the window then
+		// also sees whether the user is withheld for lack of memory; see deliveryMemory.
 		size := len(m.Payload) + len(m.Annotations)
 		s.withLink(m.Sub, m.Gen, func(sub *subscription) { sub.handleDeliver(session, m) })
 		// The leader has counted the delivery against the window, even if its link is gone.
@@ -133,7 +133,8 @@ func (s *shard) receive(session *rpc.Session, m rpc.Message) error {
 	return nil
 }
 
-// withLink calls f with the addressed link. Messages for an ended link or another generation are stale and ignored.
+// withLink calls f with the link that sub and gen identify. If there is no such link, the leader's message is stale and f is not
+// called.
 func (s *shard) withLink(sub, gen uint64, f func(*subscription)) {
 	var found *subscription
 	s.mu.Lock()

@@ -8,20 +8,22 @@ import (
 )
 
 const (
-	// recordBytes estimates what this client and the leader keep for one delivery until its outcome is committed.
+	// recordBytes estimates the size of a record: the state that this client and the leader keep for one delivery until its
+	// outcome is committed.
 	recordBytes = 512
 	// recordsPerCharge is the unit in which records are charged, so that most deliveries take no lock.
 	recordsPerCharge = 64
 )
 
-// recordAccount charges a user for the records of its unsettled deliveries (G7, G15). The max-in-flight of a subscription
-// bounds them only for one link, and they stay after the payload has been written to the client.
+// recordAccount charges a user for the records of unsettled deliveries (G7, G15). A record remains after the payload has been
+// written to the client, and max-in-flight bounds the records of only one link.
 //
-// The user is short of memory when its records exceed an allowance and the router has none to spare. Each of its links
-// then gets a message only while it has none unsettled. So the consumers that do settle go on, one message at a time.
+// The user is short of memory when the records exceed the allowance and the router has no memory to spare. For example, an
+// allowance of 8 MiB holds 16,384 records. During a shortage, each of the user's links gets a message only while the link has no
+// unsettled delivery. Consumers that do settle thus continue, one message at a time.
 //
-// Counting the records as payloads in deliveryMemory was rejected. That memory is much smaller, and a hundred consumers
-// with an ordinary prefetch would use it up.
+// Counting the records as payloads in deliveryMemory was rejected. That memory is much smaller than the router's message memory,
+// and a hundred consumers with an ordinary prefetch would exhaust it.
 type recordAccount struct {
 	lender    store.Memory // nil if nothing is charged
 	allowance int64        // in bytes
@@ -34,18 +36,18 @@ type recordAccount struct {
 	charged int64
 }
 
-// add counts n records, which may be negative.
+// add adds n to the number of records. n may be negative.
 func (a *recordAccount) add(n int64) {
 	after := a.count.Add(n)
 	if before := after - n; before/recordsPerCharge != after/recordsPerCharge {
-		// Only watchMemory may end a shortage above the allowance. Otherwise it would end and begin again with every few
-		// outcomes, and each change revises the credit of all the user's links.
+		// Only watchMemory may end a shortage while the records exceed the allowance. Otherwise the shortage would flap with
+		// every few outcomes, and each change updates the credit of all the user's links.
 		a.balance(false)
 	}
 }
 
-// balance brings the charge up to date, and decides whether the user is short of memory. Unless recheck is set, a
-// shortage lasts while the records exceed the allowance.
+// balance updates the charge, and decides whether the user is short of memory. Unless recheck is set, a shortage continues as
+// long as the records exceed the allowance.
 func (a *recordAccount) balance(recheck bool) {
 	if a.lender == nil {
 		return
@@ -61,14 +63,14 @@ func (a *recordAccount) balance(recheck bool) {
 	a.charged = bytes
 
 	staysShort := a.short.Load() && !recheck
-	// Borrowing nothing only asks whether the router has memory to spare.
+	// Borrow(0) only asks whether the router has memory to spare.
 	short := bytes > a.allowance && (staysShort || !a.lender.Borrow(0))
 	if a.short.Swap(short) != short {
 		a.onChange()
 	}
 }
 
-// countRecords charges the user for the link's present records. The caller holds s.mu.
+// countRecords updates the user's charge to match the link's current records. The caller holds s.mu.
 func (s *subscription) countRecords() {
 	records := s.deliveries.records()
 	s.memory.records.add(int64(records - s.usage.records))
@@ -79,7 +81,7 @@ func (s *subscription) countRecords() {
 	s.deliveries.parked.charge(&s.memory.records)
 }
 
-// recordsFreed is countRecords after records have ended. It passes on the credit that they have held back.
+// recordsFreed calls countRecords after records were removed, and gives the leader any credit that those records held back.
 func (s *subscription) recordsFreed() {
 	s.countRecords()
 	oneAtATime := s.creditThrottle.shortOfRecords || s.ackTimeout.probation

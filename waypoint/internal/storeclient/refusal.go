@@ -43,7 +43,7 @@ func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
 	case reason == model.ReasonLimit && r.Subscription != "" && r.Limit+r.Used == 0:
 		e.Description = fmt.Sprintf("subscription %s is full; consume from it, or raise its limits", r.Subscription)
 	case reason == model.ReasonLimit && r.Subscription != "" && float64(r.Used) <= 0.9*float64(r.Limit):
-		// Below the low mark (see shard.LowMark), the backlog still takes smaller messages.
+		// Below the low mark (see shard.LowMark), the backlog still accepts smaller messages.
 		e.Description = fmt.Sprintf("subscription %s has no room for a message or transaction of this size (%d of %d are used); "+
 			"consume from it, or raise the limit", r.Subscription, r.Used, r.Limit)
 	case reason == model.ReasonLimit && r.Subscription != "":
@@ -76,7 +76,7 @@ func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
 	case reason == model.ReasonRemoved:
 		e.Description = "not stored: the queue or subscription was just deleted; publish the message again"
 	case reason == model.ReasonUnwanted && r.Subscription != "":
-		// This text and the next are for a rule of an external broker. A forwarding rule has its own.
+		// This description and the next are for a broker rule. A forwarding rule supplies its own text.
 		e.Description = fmt.Sprintf("it stays at the broker, because its subscription %s is removed; undelete that, "+
 			"or add a subscription or a receiver that takes it", r.Subscription)
 	case reason == model.ReasonUnwanted:
@@ -102,9 +102,9 @@ func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
 	return e
 }
 
-// localRefusal returns the error for a publish that the client rejects without sending it.
+// localRefusal returns the error for a publish that the client rejects without sending it to the shard.
 //
-// A fault of the network is amqp:internal-error (AMQP 2.8.15), because amqp:resource-limit-exceeded would blame the
+// A network fault is reported as amqp:internal-error (AMQP 2.8.15), because amqp:resource-limit-exceeded would blame the
 // publisher.
 func localRefusal(shard uint32, reason model.Reason, retryAfter time.Duration) *amqp.Error {
 	condition, text := amqp.ErrCondInternalError, "not stored: "+reason.String()
@@ -129,9 +129,9 @@ func localRefusal(shard uint32, reason model.Reason, retryAfter time.Duration) *
 }
 
 var (
-	// errNoQuorum rejects a publish to an address that is or may be durable before the router has reached meta.
+	// errNoQuorum rejects a publish to a possibly durable address while the router has not reached meta.
 	errNoQuorum = localRefusal(0, model.ReasonNoQuorum, retryAfter)
-	// errQueueRemoved rejects a publish to an address that has a tombstone.
+	// errQueueRemoved rejects a publish to an address whose queue was removed recently; see tombstoneInterest.
 	errQueueRemoved = &amqp.Error{
 		Condition: amqp.ErrCondResourceDeleted,
 		Description: "not stored: the queue at this address was removed; create it again, set type: topic in the policy, " +

@@ -13,21 +13,21 @@ import (
 // maxOutcomeItems bounds the items in one Outcome message.
 const maxOutcomeItems = 1000
 
-// leaderSession is what a link has exchanged with the leader in one session. It is guarded by subscription.mu.
+// leaderSession is the state that a link has exchanged with the leader in one session. It is guarded by subscription.mu.
 type leaderSession struct {
-	session *rpc.Session // in which the link has attached, or nil
+	session *rpc.Session // the session in which the link has attached, or nil
 
 	used       uint64 // the credit that the leader has used
-	allowed    uint64 // the credit limit that was sent
-	announced  uint64 // the deferred credit that was sent
-	draining   bool   // the drain flag that was sent
+	allowed    uint64 // the last credit limit sent to the leader
+	announced  uint64 // the last consumerCredit.deferred sent to the leader
+	draining   bool   // the last drain flag sent to the leader
 	detachSent bool
 
 	unsent     []*delivery       // deliveries whose outcome has not been sent in this session
-	unsentLate []rpc.OutcomeItem // see rpc.FlagLate
+	unsentLate []rpc.OutcomeItem // outcomes that arrived after the ack-timeout; see rpc.FlagLate
 }
 
-// restart begins to count for a new session.
+// restart resets the counters for a new session.
 func (l *leaderSession) restart(session *rpc.Session) {
 	l.session = session
 	l.used = 0
@@ -35,10 +35,10 @@ func (l *leaderSession) restart(session *rpc.Session) {
 	l.detachSent = false
 }
 
-// unusedCredit returns how many more deliveries the leader may send. The limit may have been lowered below what it has used.
+// unusedCredit returns how many more deliveries the leader may send. l.allowed may have been lowered below l.used.
 func (l *leaderSession) unusedCredit() uint64 { return l.allowed - min(l.used, l.allowed) }
 
-// updateCredit records the credit that the leader is to have, and reports whether it must be sent.
+// updateCredit records the leader's new credit, and reports whether the credit has changed and must be sent.
 func (l *leaderSession) updateCredit(limit, deferred uint64, drain bool) (hasChanged bool) {
 	hasChanged = limit != l.allowed || deferred != l.announced || drain != l.draining
 	l.allowed = limit
@@ -47,12 +47,12 @@ func (l *leaderSession) updateCredit(limit, deferred uint64, drain bool) (hasCha
 	return hasChanged
 }
 
-// send sends the link's pending attach, outcomes, detach, fetches and credit. Only the shard's goroutine calls it.
-// recovery is from the session's Welcome.
+// send sends the link's pending attach, outcomes, detach, fetches and credit. recovery is the ID of the shard's last recovery,
+// from the session's Welcome. Only the shard's goroutine calls send.
 func (s *subscription) send(session *rpc.Session, recovery uint64) {
 	s.mu.Lock()
 	if s.phase == opening || s.phase == finished {
-		// The link was marked before it was reopened or ended.
+		// The link has been reopened or has ended since it was marked dirty.
 		s.mu.Unlock()
 		return
 	}
@@ -71,14 +71,14 @@ func (s *subscription) send(session *rpc.Session, recovery uint64) {
 		s.returnHeldCopies()
 	}
 	if s.ackTimeout.probation && s.isThrottled() && s.leader.unusedCredit() > 0 {
-		// After an ack-timeout the link may hold one delivery at a time, so withdraw the leader's unused credit.
-		// This must precede the outcomes, or the leader would send the same messages straight back.
+		// After an ack-timeout the link may hold only one delivery at a time, so withdraw the leader's unused credit. The
+		// withdrawal must precede the outcomes, or the leader would immediately redeliver the same messages.
 		s.leader.allowed = s.leader.used
 		s.leader.draining = false
 		session.Send(&pb.Credit{Sub: s.link.sub, Gen: s.link.gen, Limit: s.leader.allowed, Deferred: s.leader.announced})
 	}
 	s.sendOutcomes(session)
-	// The detach follows the outcomes, so the leader's response confirms that they are committed.
+	// The detach follows the outcomes, so the leader's response confirms that the outcomes are committed.
 	if s.phase == detaching && !s.leader.detachSent {
 		s.leader.detachSent = true
 		session.Send(&pb.Detach{Sub: s.link.sub, Gen: s.link.gen})
@@ -88,7 +88,8 @@ func (s *subscription) send(session *rpc.Session, recovery uint64) {
 	}
 	s.fetchTails(session)
 	if s.isThrottled() {
-		// The consumer may wait for the end of its drain before it reads or settles what holds the link back.
+		// End the drain now, because the consumer may wait for that before it reads or settles the deliveries that throttle the
+		// link.
 		s.abandonDrainLocked()
 	}
 	credit := s.creditForLeader()
@@ -99,8 +100,8 @@ func (s *subscription) send(session *rpc.Session, recovery uint64) {
 	}
 }
 
-// attachTo attaches the link in a new session, listing its unacknowledged deliveries and its credit. It requeues the
-// uncommitted outcomes, which may have been lost with the previous session.
+// attachTo attaches the link in a new session, and reports the link's unacknowledged deliveries and credit to the leader. It
+// requeues the uncommitted outcomes, which may have been lost with the previous session.
 func (s *subscription) attachTo(session *rpc.Session) {
 	s.leader.restart(session)
 	s.attach.sent = true
@@ -123,20 +124,21 @@ func (s *subscription) attachTo(session *rpc.Session) {
 	}
 	slices.SortFunc(unacked, func(a, b *pb.UnackedDelivery) int { return cmp.Compare(a.Seq, b.Seq) })
 	slices.SortFunc(s.leader.unsent, func(a, b *delivery) int { return cmp.Compare(a.seq, b.seq) })
-	// These are the messages that the consumer declared undeliverable here. The leader must not send them again.
+	// The leader must not resend the messages that the consumer declared undeliverable-here.
 	parked := s.parkedPositions()
-	// Entries that do not fit into the Attach are sent ahead of it.
+	// Entries that do not fit into the Attach are sent first, in AttachPrefix messages.
 	for len(unacked) > rpc.MaxUnackedPerMessage || len(parked) > rpc.MaxUnackedPerMessage {
 		h, p := min(len(unacked), rpc.MaxUnackedPerMessage), min(len(parked), rpc.MaxUnackedPerMessage)
 		session.Send(&pb.AttachPrefix{Sub: s.link.sub, Gen: s.link.gen, Unacked: unacked[:h], Parked: parked[:p]})
 		unacked, parked = unacked[h:], parked[p:]
 	}
-	// A bucket is a hash of a group-id. The claims keep each message group with this link under a new leader.
+	// A bucket is a hash of a group-id. The claims make a new leader keep sending this link's message groups to this link.
 	buckets := s.deliveries.bucketClaims()
 	var expression string
-	// A queue's selector belongs to the link. Any other is part of the subscription, which the shard knows.
+	// For a queue, the selector belongs to the link. Otherwise the selector is part of the subscription, and the shard already
+	// knows it.
 	if s.req.Queue {
-		expression, _, _ = selector.FromFilters(s.req.Source.Filter) // the router has validated it
+		expression, _, _ = selector.FromFilters(s.req.Source.Filter) // the router has validated the filter
 	}
 	session.Send(&pb.Attach{
 		Sub: s.link.sub, Gen: s.link.gen, Name: s.info.Name, Selector: expression, Credit: credit, Drain: s.leader.draining,
@@ -162,7 +164,7 @@ func (s *subscription) sendOutcomes(session *rpc.Session) {
 	}
 	clear(s.leader.unsent)
 	s.leader.unsent = s.leader.unsent[:0]
-	for items := range slices.Chunk(s.leader.unsentLate, 1) { // they are rare, and a rejection can be large
+	for items := range slices.Chunk(s.leader.unsentLate, 1) { // late outcomes are rare, and a rejection can be large
 		session.Send(&rpc.Outcome{Sub: s.link.sub, Gen: s.link.gen, Items: items})
 	}
 	s.leader.unsentLate = nil

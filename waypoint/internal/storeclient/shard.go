@@ -16,11 +16,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// shard is the client's connection to one shard: the publish stream, the uploads, and the links whose cursors live
-// there.
+// shard is the client's connection to one shard. It owns the publish stream, the uploads, and the links whose cursors are in that
+// shard.
 //
-// Callers do not queue messages or callbacks. They change state and mark it, and the shard's goroutine turns all marked
-// state into messages and callbacks in its next step. Work is therefore batched under load, and queues cannot grow.
+// Callers do not queue messages or callbacks. They change state and mark the link (markDirty, markReady), and the shard's
+// goroutine turns all marked state into messages and callbacks in its next step. Work is therefore batched under load, and no
+// queue can grow. For example, if a consumer changes its credit 100 times between two steps, the leader gets a single Credit
+// message.
 //
 // Lock order: subscription.mu, then shard.mu.
 type shard struct {
@@ -33,34 +35,34 @@ type shard struct {
 	wake        chan struct{} // capacity 1
 	progress    shardProgress
 
-	// Admit reads these without holding mu.
+	// Admit reads these fields without holding mu.
 	full              atomic.Bool
 	disconnected      atomic.Bool                       // session is nil
 	leaderless        atomic.Bool                       // disconnected for at least Config.LeaderTimeout
 	stopped           atomic.Bool                       // disconnected, and rpc.ShardWatch has found the shard stopped
 	refusals          atomic.Pointer[refusals]          // nil if nothing is refused
-	blockedPublishers atomic.Pointer[blockedPublishers] // nil if there are none
+	blockedPublishers atomic.Pointer[blockedPublishers] // nil if no publisher is blocked
 
 	mu               sync.Mutex
 	closed           bool
-	session          *rpc.Session // nil while there is none
-	recovery         uint64       // from the latest Welcome
+	session          *rpc.Session // nil while disconnected
+	recovery         uint64       // the ID of the shard's last recovery, from the latest Welcome
 	disconnectedAt   time.Time    // when the last session ended
 	stream           publishStream
 	links            map[uint64][]*subscription // by subscription ID; one link per generation
 	dirty            []*subscription            // links with messages for the leader
 	reattaching      bool                       // ReattachDone must follow the attaches of this session
 	ready            []*subscription            // links with callbacks for their consumer
-	admissionChanged bool                       // the router must be notified
-	pressureChanged  bool                       // likewise
+	admissionChanged bool                       // the next step must call Client.onAdmission
+	pressureChanged  bool                       // the next step must call reportPressure
 	pressure         rpc.Pressure               // as reported by the leader
 	window           deliveryWindow
 	uploads          []*upload
-	// uploadHeadBytes is the size of the heads of unfinished uploads. It is bounded separately, so that slow large
-	// publishes do not block the stream.
+	// uploadHeadBytes is the size of the heads of unfinished uploads. It is bounded separately from the stream's bytes, so that
+	// slow publishers of large messages do not block the stream.
 	uploadHeadBytes int64
 	endedUploads    []*upload                  // to be released by the shard's goroutine
-	uploaded        []*upload                  // complete, and waiting for their transactions to end
+	uploaded        []*upload                  // complete uploads that wait for their transactions to end
 	starved         map[*subscription]struct{} // links that wait for memory to fetch a tail
 
 	// Owned by the shard's goroutine. The slices are reused.
@@ -74,24 +76,27 @@ type shard struct {
 // linkID identifies a link as one generation of a subscription.
 type linkID struct{ sub, gen uint64 }
 
-// deliveryWindow is the flow control of one session. What is received moves to the links' own accounts, so each step can
-// extend the window unless delivery memory is full.
+// deliveryWindow is the flow control for the deliveries of one session. A received delivery is charged to its link and no longer
+// occupies the window, so each step can extend the window unless delivery memory is full.
+//
+// For example, with a window of 8 MiB the leader may at first send 8 MiB in total. When 2 MiB have arrived, the client raises
+// that limit to 10 MiB.
 type deliveryWindow struct {
 	bytes, deliveries windowCounter
 }
 
-// windowCounter is one measure of a deliveryWindow, counted from the start of the session.
+// windowCounter counts the bytes or the deliveries of a deliveryWindow, from the start of the session.
 type windowCounter struct {
 	received uint64
 	limit    uint64
 }
 
-// isDue reports whether a quarter of a window of the given size is used, or the window has not been opened.
+// isDue reports whether a window of the given size should be extended, because a quarter is used or the window was never opened.
 func (c *windowCounter) isDue(size uint64) bool {
 	return c.limit == 0 || c.received+size-c.limit >= size/4
 }
 
-// extend opens a whole window, and returns the new limit.
+// extend sets the limit to size beyond the amount received, and returns the new limit.
 func (c *windowCounter) extend(size uint64) uint64 {
 	c.limit = c.received + size
 	return c.limit
@@ -136,8 +141,8 @@ func (s *shard) run() {
 // maxStepBytes bounds the publishes sent in one step, so that resending a whole stream does not delay other work.
 const maxStepBytes = 512 << 10
 
-// step sends all pending messages to the leader, and then, without the lock, makes all pending callbacks. It returns
-// the time until the next deadline, and whether more work is ready now.
+// step sends all pending messages to the leader, and then makes all pending callbacks without holding s.mu. It returns the time
+// until the next deadline, and whether more work is ready now.
 func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 	cfg := &s.client.cfg
 	s.mu.Lock()
@@ -158,12 +163,12 @@ func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 		window = s.extendWindow()
 	} else {
 		s.checkLeaderless(now)
-		// Without a leader, only the publishes that were never sent can be rejected. The others may be stored.
+		// Without a leader, only publishes that were never sent can be rejected. A sent publish may have been stored.
 		s.stream.rejectUnsent(s.errNoLeader, func(e entry) bool { return now.Sub(e.since) >= e.unsentTimeout(cfg.LeaderTimeout) })
 	}
 	s.stream.expireUnanswered(now.Add(-publishTimeout))
 
-	// Find the earliest deadline: of a publish, of a lane's rest, for becoming leaderless, or of an upload.
+	// Find the earliest deadline: a publish's timeout, the end of a cooldown, becoming leaderless, or an upload's timeout.
 	wait = time.Hour
 	if at, ok := s.stream.nextDeadline(cfg.LeaderTimeout); ok {
 		wait = max(at.Sub(now), time.Millisecond)
@@ -192,7 +197,7 @@ func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 	s.wakeStarved()
 	s.markThrottleChanges()
 	dirty, ready := s.takeMarked()
-	// ReattachDone stays due until a step has a session.
+	// ReattachDone stays pending until a step has a session.
 	reattaching := s.reattaching && session != nil
 	s.reattaching = s.reattaching && session == nil
 	s.mu.Unlock()
@@ -203,14 +208,15 @@ func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 			sub.send(session, recovery)
 		}
 		if window != nil {
-			session.Send(window) // after the credit; see deliveryMemory
+			session.Send(window) // must follow the credit updates; see deliveryMemory
 		}
 		if reattaching {
-			// This must follow all attaches, because the leader then gives unlisted messages to other consumers.
+			// ReattachDone must follow all attaches, because the leader then gives the messages that no attach has listed to
+			// other consumers.
 			session.Send(&pb.ReattachDone{})
 		}
 	} else if s.leaderless.Load() {
-		// No leader will answer a drain soon, and the consumer may be blocked on it.
+		// No leader will answer a drain soon, and the consumer may be blocked waiting for the answer.
 		for _, sub := range dirty {
 			sub.abandonDrain()
 		}
@@ -259,7 +265,7 @@ func (s *shard) sendPublishes(session *rpc.Session, now time.Time) (more bool) {
 	}
 	messages, bytes := s.bounds()
 	s.stream.requeueDeferred(messages, bytes, now)
-	// more is true if the step's budget ends before the stream does.
+	// If the loop uses up maxStepBytes, unsent publishes may remain, and the result is true.
 	for range maxStepBytes / rpc.BatchBytes {
 		s.items = s.stream.next(s.items[:0], rpc.BatchBytes*15/16, now)
 		if len(s.items) == 0 {
@@ -274,15 +280,15 @@ func (s *shard) sendPublishes(session *rpc.Session, now time.Time) (more bool) {
 	return true
 }
 
-// The bounds of the window's deliveries. With fewer, a node would often wait for the leader. With more, the windows of all
-// shards could overrun the store.UnsettledBound of a small edge.
+// The bounds on the number of deliveries in a deliveryWindow. With a smaller window, a node would often wait for the leader. With
+// a larger window, the windows of all shards together could overrun the store.UnsettledBound of a small edge.
 const (
 	minWindowDeliveries = 1024
 	maxWindowDeliveries = 4096
 )
 
-// extendWindow extends the delivery window once a quarter of it is used. While delivery memory is full it returns nil;
-// releasing memory triggers another step.
+// extendWindow returns the message that extends the delivery window, or nil if no extension is due. It also returns nil while
+// delivery memory is full; releasing memory then triggers another step.
 func (s *shard) extendWindow() *pb.DeliveryWindow {
 	if memory := &s.client.memory; memory.mustWait(memory.full) {
 		return nil
@@ -296,14 +302,14 @@ func (s *shard) extendWindow() *pb.DeliveryWindow {
 	return &pb.DeliveryWindow{Bytes: w.bytes.extend(bytes), Deliveries: w.deliveries.extend(deliveries)}
 }
 
-// checkLeaderless makes admit reject publishes to a full stream after Config.LeaderTimeout without a leader. Such a
-// stream may never drain, because its numbered entries must wait for the next leader.
+// checkLeaderless marks the shard as leaderless after Config.LeaderTimeout without a session. While the stream is full, admit
+// then returns Reject instead of Wait. Such a stream may never drain, because the numbered entries must wait for the next leader.
 func (s *shard) checkLeaderless(now time.Time) {
 	if !s.leaderless.Load() && now.Sub(s.disconnectedAt) >= s.client.cfg.LeaderTimeout {
 		s.leaderless.Store(true)
 		s.stream.requeueAllDeferred()
 		s.admissionChanged = true
-		s.dirty = s.linkList() // some may wait for a drain
+		s.dirty = s.linkList() // some links may be waiting for the answer to a drain
 	}
 }
 
@@ -343,7 +349,7 @@ func (s *shard) publish(p *store.Publish, noLease bool) {
 	s.enqueue(p, noLease)
 }
 
-// enqueue is publish without the limit on the size, which a transaction's part may exceed.
+// enqueue is publish without the size limit, which a transaction's part may exceed.
 func (s *shard) enqueue(p *store.Publish, noLease bool) {
 	var u *upload
 	if p.Tail != nil {
@@ -351,7 +357,7 @@ func (s *shard) enqueue(p *store.Publish, noLease bool) {
 	}
 	cfg := &s.client.cfg
 	s.mu.Lock()
-	// A caller that uses Admit waits at the bounds. Twice the bounds is the limit for one that does not.
+	// A caller that uses Admit waits at the bounds. A caller that skips Admit is rejected at twice the bounds.
 	streamHasRoom := s.stream.len() < 2*cfg.StreamMessages && s.stream.bytes < 2*cfg.StreamBytes
 	uploadsHaveRoom := u == nil || s.uploadHeadBytes < cfg.StreamBytes
 	// Admitted bypasses both limits. It is set for a publish that has passed Admit, and for a transaction's part.
@@ -387,7 +393,7 @@ func (s *shard) reject(p *store.Publish, reason model.Reason, retry time.Duratio
 	p.Receipt.Done(a.result)
 }
 
-// shardMarks says which of its shard's lists a link is in. It is guarded by shard.mu.
+// shardMarks records which of the shard's work lists contain a link. It is guarded by shard.mu.
 type shardMarks struct {
 	isDirty bool // in shard.dirty
 	isReady bool // in shard.ready
@@ -451,7 +457,8 @@ func (s *shard) close() {
 	}
 	ended := s.endedUploads
 	s.endedUploads = nil
-	// Publishes that were sent may be stored, so reset completes them as unknown. The rest were never sent.
+	// Publishes that were sent may have been stored, so reset completes them as unknown. The rest were never sent, and are
+	// rejected.
 	s.stream.reset()
 	err := localRefusal(s.id, model.ReasonNoQuorum, 0)
 	for i := range s.stream.len() {

@@ -8,19 +8,20 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// volatileSuffix ends the name of a shared non-durable subscription. JMS gives those a name space of their own, and no
-// JMS name contains "|".
+// volatileSuffix is appended to the name of a shared non-durable subscription, because JMS gives such subscriptions a separate
+// name space. No JMS name contains "|", so the names cannot collide.
 const volatileSuffix = "|volatile"
 
-// identity returns the subscription that the link asks for. By the AMQP JMS mapping, the links of a shared subscription
-// have its name up to their first "|", and a global subscription does not belong to a container.
+// identity returns the identity of the subscription that the link requests. In the AMQP JMS mapping, a shared subscription is
+// named by the link name up to the first "|", so the links "billing" and "billing|2" share a subscription. A global subscription
+// does not belong to a container.
 func (s *subscription) identity() *pb.Identity {
 	i := &pb.Identity{
 		Owner: s.req.Owner, ContainerId: s.req.ContainerID, LinkName: s.req.LinkName, Name: s.options.name,
 		Shared: s.req.Shared, Volatile: s.req.Volatile,
 	}
 	if i.Name != "" || (!s.req.Shared && !s.req.Global) {
-		// The name is explicit, or the link's name is used as it is.
+		// The subscription is named explicitly, or by the unchanged link name.
 		return i
 	}
 	i.LinkName, _, _ = strings.Cut(i.LinkName, "|")
@@ -34,19 +35,23 @@ func (s *subscription) identity() *pb.Identity {
 	return i
 }
 
-// isShared reports whether the link has asked for a shared subscription, or an operator has made it one. The caller holds s.mu.
+// isShared reports whether the link has requested a shared subscription, or an operator has made the subscription shared. The
+// caller holds s.mu.
 func (s *subscription) isShared() bool { return s.req.Shared || s.state.Shared }
 
-// removesShared reports whether the way in which a link ended removes its shared subscription, if no other link is left.
+// removesShared reports whether a link that ends as e describes removes its shared subscription, provided that no other link is
+// left.
 func (s *subscription) removesShared(e store.DetachInfo) bool {
 	if s.req.Volatile {
-		return !e.Abnormal || e.Event != store.LinkDetach // an edge's client may be about to attach at another router
+		// After an abnormal detach, an edge's client may be about to attach at another router.
+		return !e.Abnormal || e.Event != store.LinkDetach
 	}
 	return s.unsubscribes(e)
 }
 
-// thenRemoveShared returns a completion function for a detach that asks meta to remove the subscription before it calls
-// done. Other links are no error, unless this link has asked for the removal with posthouse:on-close.
+// thenRemoveShared returns a completion function for a detach. The function asks meta to remove the subscription, and then calls
+// done. If other links still use the subscription, done gets an error only if this link requested the removal with
+// posthouse:on-close.
 func (s *subscription) thenRemoveShared(done func(*amqp.Error)) func(*amqp.Error) {
 	sub := s.link.sub
 	return func(*amqp.Error) {
@@ -54,7 +59,7 @@ func (s *subscription) thenRemoveShared(done func(*amqp.Error)) func(*amqp.Error
 			err := s.requestRemoval(sub, 0)
 			// Resource-locked means that other links still use the subscription.
 			if err != nil && (s.req.Volatile || (err.Condition == amqp.ErrCondResourceLocked && onClose(s.req.Properties) == "")) {
-				err = nil // meta removes a volatile subscription by itself, only later
+				err = nil // meta eventually removes a volatile subscription anyway
 			}
 			done(err)
 		})

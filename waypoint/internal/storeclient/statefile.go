@@ -17,7 +17,7 @@ import (
 // stateFile is a file in the data directory that holds one JSON value and its checksum. A background goroutine
 // replaces the whole file atomically, so a slow disk never blocks a caller and a burst of updates costs one write.
 type stateFile struct {
-	path string // empty: there is no data directory, and every update succeeds without a write
+	path string // empty without a data directory; every update then succeeds without a write
 	log  *slog.Logger
 	stop chan struct{}
 	wg   sync.WaitGroup
@@ -32,7 +32,7 @@ type stateFile struct {
 
 // fileUpdate is a pending write. Both functions run on the file's goroutine.
 type fileUpdate struct {
-	value func() any  // the new content; nil removes the file
+	value func() any  // returns the new content, or nil to remove the file
 	done  func(error) // called after each attempt
 }
 
@@ -65,8 +65,8 @@ func (f *stateFile) load(v any) error {
 
 func checksum(line []byte) string { return fmt.Sprintf("%08x\n", crc32.ChecksumIEEE(line)) }
 
-// update schedules a write. It supersedes an earlier update that has not started, whose done is then not called.
-// A failed write is retried until it succeeds or is superseded.
+// update schedules a write. An earlier update that has not started is superseded, and its done function is not called. A failed
+// write is retried until it succeeds or is superseded.
 func (f *stateFile) update(value func() any, done func(error)) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -86,8 +86,8 @@ func (f *stateFile) run() {
 		f.mu.Lock()
 		u := f.mu.next
 		if u == nil && !f.mu.closed {
-			// Retry the failed update only if no newer one replaces it. After close, a bad disk must not delay the
-			// exit.
+			// Retry the failed update unless a newer update replaces it. Do not retry after close, because a bad disk must not
+			// delay the exit.
 			u = failed
 		}
 		f.mu.next = nil
@@ -135,7 +135,7 @@ func (f *stateFile) write(v any) error {
 		err = os.Rename(temp, f.path)
 	}
 	if err != nil {
-		_ = os.Remove(temp) // frees space on a full disk; the next write truncates it anyway
+		_ = os.Remove(temp) // frees space on a full disk; if this fails, the next write truncates the file
 		return err
 	}
 	return f.syncDir()
@@ -160,7 +160,7 @@ func (f *stateFile) syncDir() error {
 	return errors.Join(dir.Sync(), dir.Close())
 }
 
-// close waits for the pending update and ignores later ones.
+// close waits for the pending update. Later updates are ignored.
 func (f *stateFile) close() {
 	f.mu.Lock()
 	if !f.mu.closed {

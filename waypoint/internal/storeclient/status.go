@@ -14,10 +14,10 @@ type Status struct {
 	Mode        string
 	Partitioned bool
 	Lease       time.Duration // remaining time; 0 without a lease
-	// PartitionedFor is the time since the lease expired. The router keeps using the policy and addresses it had then.
+	// PartitionedFor is the time since the lease expired. Meanwhile the router keeps using its last policy and addresses.
 	PartitionedFor       time.Duration
-	PartitionedPublishes uint64 // delivered without a lease, since the start
-	DeliveryBytes        int64  // unreleased payloads
+	PartitionedPublishes uint64 // messages delivered without a lease since the client started
+	DeliveryBytes        int64  // size of the delivery payloads that are not yet released
 	Shards               []ShardStatus
 }
 
@@ -55,8 +55,8 @@ func (c *Client) Status() Status {
 // PartitionedFor implements store.Store.
 func (c *Client) PartitionedFor() time.Duration { return c.lease.expiredFor() }
 
-// Locate reports whether publishes to an address are stored, as far as this router knows. If so, it returns the
-// address's namespace, its shard, and the shard's leader, which is "" if there is none.
+// Locate reports whether publishes to an address are stored, as far as this router knows. If so, Locate also returns the
+// address's namespace, the shard, and the shard's leader, which is "" if no leader is connected.
 func (c *Client) Locate(address string) (namespace string, shard uint32, leader string, stored bool) {
 	t := c.lease.table.Load()
 	if !t.stores(address) && !t.declaresQueue(address) {

@@ -9,11 +9,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// stopCheckInterval is how often a shard without a session asks rpc.ShardWatch whether it is stopped.
+// stopCheckInterval is how often a shard without a session asks rpc.ShardWatch whether the shard is stopped.
 const stopCheckInterval = 250 * time.Millisecond
 
-// stop completes all publishes to a stopped shard, and makes admit reject new ones until a session opens. They would
-// hold link credit, memory and upload buffers that the other shards need (G15). Attached links stay, and keep their
+// stop completes all publishes to a stopped shard, and makes admit reject new publishes until a session opens. Waiting publishes
+// would hold link credit, memory and upload buffers that the other shards need (G15). Links stay attached, and keep their
 // outcomes for the next leader. The caller holds s.mu.
 func (s *shard) stop(now time.Time) {
 	if !s.stopped.Swap(true) {
@@ -34,7 +34,7 @@ func noQuorumError(prefix string, shard uint32) *amqp.Error {
 	return e
 }
 
-// checkShards refuses a transaction that involves a stopped shard, before its other parts lock any message.
+// checkShards refuses a transaction that involves a stopped shard, before the parts for other shards lock any message.
 func (t *transaction) checkShards() *amqp.Error {
 	for s := range t.parts {
 		if s.stopped.Load() {

@@ -15,20 +15,26 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// publishStream is the ordered, numbered sequence of durable publishes from this router to one shard. It is a passive
-// state machine: the shard locks it, sends its items and calls the receipts in results.
+// publishStream is the ordered sequence of durable publishes from this router to one shard. The publishes are numbered so that a
+// leader change neither loses nor duplicates a message. publishStream is a passive state machine: the shard does the locking,
+// sends the items and calls the receipts in results.
 //
-// From the front, the queue holds canceled entries, then the other numbered entries (both are resent to each new
-// leader), then entries without a number. Numbers follow queue order, so entry i has number first()+i.
+// An entry gets its number when first sent. From the front, the queue holds:
+//  1. Canceled entries, which have timed out and keep only their numbers.
+//  2. The other numbered entries. These and the canceled entries are resent to each new leader.
+//  3. Entries that were never sent, and have no number.
+//
+// Numbers follow queue order, so entry i has number first()+i. For example, suppose that entries 11 to 15 are unanswered when the
+// leader fails. If the new leader's Welcome has LastSeq 13, the stream completes 11 to 13, and resends 14 and 15.
 type publishStream struct {
 	shard uint32
-	id    uint64 // assigned by the shard; 0 until then
+	id    uint64 // assigned by the shard's leader; 0 until then
 	last  uint64 // the highest sequence number assigned
 
 	queue    queue.FIFO[entry]
 	numbered int
 	canceled int
-	sent     int // how many numbered entries the current leader has been sent
+	sent     int // how many numbered entries have been sent to the current leader
 	bytes    int64
 
 	deferralBuffers map[rpc.Publisher]*deferralBuffer // see deferred.go
@@ -36,7 +42,7 @@ type publishStream struct {
 	lastUpload     uint64 // the highest upload ID assigned
 	uploadsChanged bool   // the shard must be sent the list of active uploads
 
-	ackRefusals uint64 // if not 0, refusals up to this number are to be acknowledged
+	ackRefusals uint64 // if not 0, the client must acknowledge the refusals up to this number
 
 	results []completion // receipts to call after unlocking
 }
@@ -45,17 +51,17 @@ type publishStream struct {
 type entry struct {
 	address        string
 	payload        []byte
-	receipt        store.Receipt // nil once it has been given store.Unknown
-	since          time.Time     // when it was first sent, or until then when it was enqueued
+	receipt        store.Receipt // nil once the entry has completed as store.Unknown
+	since          time.Time     // when the entry was first sent or, if still unsent, enqueued
 	upload         uint64        // ID of the upload that holds the tail of a large message, or 0
 	tailSize       uint64
 	key            *model.DedupKey
 	origin         *model.Origin
 	client         selector.ClientHash
 	user           string
-	deferralBuffer *deferralBuffer // that it came from, or nil
+	deferralBuffer *deferralBuffer // the buffer that the entry came from, or nil
 	resumes        bool            // see rpc.PublishItem.Resumes
-	moved          bool            // it only keeps the number of an entry that was moved to a lane
+	moved          bool            // a placeholder that keeps the number of a deferred entry
 	waits          bool            // see store.Publish.Wait
 	toQueue        bool            // the address must be a queue
 	noLease        bool            // see rpc.PublishItem.NoLease
@@ -85,7 +91,7 @@ func (e *entry) item() rpc.PublishItem {
 	}
 }
 
-// unsentTimeout returns how long the entry waits for a leader if it has never been sent.
+// unsentTimeout returns how long an entry that was never sent waits for a leader.
 func (e *entry) unsentTimeout(leaderTimeout time.Duration) time.Duration {
 	if e.waits {
 		return max(publishTimeout, leaderTimeout)
@@ -121,10 +127,10 @@ func (ps *publishStream) len() int { return ps.queue.Len() }
 
 func (ps *publishStream) at(i int) *entry { return &ps.queue.All()[i] }
 
-// first returns the sequence number of the front entry, if that is numbered.
+// first returns the sequence number of the front entry, provided that the entry is numbered.
 func (ps *publishStream) first() uint64 { return ps.last - uint64(ps.numbered) + 1 }
 
-// push adds an entry to its publisher's lane, if there is one, and otherwise to the stream.
+// push adds an entry to its publisher's deferral buffer if the publisher is deferred, and otherwise to the stream.
 func (ps *publishStream) push(e entry) {
 	if len(ps.deferralBuffers) > 0 {
 		if buf := ps.deferralBuffers[e.publisher()]; buf != nil {
@@ -146,7 +152,8 @@ func (ps *publishStream) append(e entry) {
 	ps.bytes += e.bytes()
 }
 
-// pop removes the front entry and completes it, unless it has timed out or was moved before.
+// pop removes the front entry and completes it with result. An entry that has timed out, or is a placeholder, has no receipt to
+// complete.
 func (ps *publishStream) pop(result store.Result, reason model.Reason) {
 	e := ps.at(0)
 	ps.release(e)
@@ -154,25 +161,25 @@ func (ps *publishStream) pop(result store.Result, reason model.Reason) {
 		ps.results = append(ps.results, completion{e.receipt, result, reason})
 	}
 	if e.upload != 0 && result.Kind != store.Committed {
-		// The shard may still hold the tail, and drops it when the list of active uploads omits it.
+		// The shard may still hold the tail, and discards the tail when the list of active uploads omits the upload.
 		ps.uploadsChanged = true
 	}
 	ps.queue.Advance()
-	// These three counts start at the front, so each loses the entry if it included it.
+	// numbered, canceled and sent each count a prefix of the queue, so each shrinks unless it is 0.
 	ps.numbered--
 	ps.canceled = max(ps.canceled-1, 0)
 	ps.sent = max(ps.sent-1, 0)
 }
 
-// handleWelcome reconciles the stream with a new leader. Entries up to the leader's last number are completed, and
-// later ones will be resent. An unmatched publish whose result was lost completes as committed, because the shard does
-// not record which publishes were unmatched. The exception is a broker rule's publish with hasReceiver.
+// handleWelcome reconciles the stream with a new leader. Entries up to w.LastSeq are completed, and later entries will be resent.
+// An unmatched publish whose result was lost completes as committed, because the shard does not record which publishes were
+// unmatched. The exception is a broker rule's publish with hasReceiver.
 //
-// After an error the session must be closed, and the next one opens a new stream.
+// After an error the caller must close the session. The next session opens a new stream.
 func (ps *publishStream) handleWelcome(w *pb.Welcome) error {
 	ps.sent = 0
 	if w.Stream != ps.id {
-		// This is the first session, or the shard has expired the old stream and cannot say what it has stored of it.
+		// This is the first session, or the shard has expired the old stream and no longer knows which entries were stored.
 		ps.reset()
 		ps.id = w.Stream
 		ps.last = w.LastSeq
@@ -182,7 +189,7 @@ func (ps *publishStream) handleWelcome(w *pb.Welcome) error {
 		}
 		return nil
 	}
-	// The leader's last number must lie between the last answered and the last assigned one. Otherwise the two sides
+	// w.LastSeq must lie between the last answered number and the last assigned number. Otherwise the client and the leader
 	// disagree on what the numbers mean, and resending could duplicate or lose messages.
 	leaderIsAhead := w.LastSeq > ps.last
 	leaderIsBehind := w.LastSeq+1 < ps.first()
@@ -199,8 +206,8 @@ func (ps *publishStream) handleWelcome(w *pb.Welcome) error {
 	for ps.numbered > 0 && ps.first() <= w.LastSeq {
 		refusal := refused[ps.first()]
 		if refusal == nil && ps.at(0).hasReceiver {
-			// The message is from an external broker, and the lost result may have been Unmatched. Perhaps only a
-			// history has it, so that broker must keep it unless a non-durable receiver accepts it.
+			// The message is from an external broker, and the lost result may have been Unmatched, in which case at most a
+			// history has stored the message. So the broker must keep the message unless a non-durable receiver accepts it.
 			ps.pop(store.Result{Kind: store.Unmatched}, 0)
 			continue
 		}
@@ -219,8 +226,8 @@ func (ps *publishStream) complete(r *pb.Refusal) {
 		return
 	}
 	if model.Reason(r.Reason) == model.ReasonDeferred {
-		// A deferral is not a result. The first one moves all of the publisher's entries to a lane and leaves
-		// placeholders, so pop calls no receipt, and the deferrals of the later placeholders move nothing.
+		// A deferral is not a result. The first deferral moves all of the publisher's entries to a deferral buffer and leaves
+		// placeholders. So pop calls no receipt, and the deferrals of the later placeholders move nothing.
 		if e := ps.at(0); !e.moved {
 			ps.deferPublisher(e.publisher(), time.Duration(r.RetryAfterMs)*time.Millisecond)
 		}
@@ -262,7 +269,7 @@ func (ps *publishStream) handleAck(m *rpc.PublishAck) error {
 	return nil
 }
 
-// reset abandons the stream. Numbered entries complete as unknown, and the others wait for a new stream.
+// reset abandons the stream. Numbered entries complete as unknown, and unnumbered entries wait for a new stream.
 func (ps *publishStream) reset() {
 	for ps.numbered > 0 {
 		ps.pop(store.Result{Kind: store.Unknown, Err: unknownError(ps.shard)}, 0)
@@ -275,16 +282,16 @@ func (ps *publishStream) reset() {
 	ps.lastUpload = 0
 	ps.uploadsChanged = false
 	ps.requeueAllDeferred()
-	// The uploaded tails are gone with the stream.
+	// The shard discards uploaded tails with their stream, so entries that refer to an upload cannot be sent.
 	ps.rejectUnsent(localRefusal(ps.shard, model.ReasonNoQuorum, retryAfter), func(e entry) bool { return e.upload != 0 })
 }
 
-// next appends up to maxBytes of unsent entries to items, or one larger entry, numbering those that are sent for the
+// next appends up to maxBytes of unsent entries to items, or a single larger entry. It numbers the entries that are sent for the
 // first time. The items alias the entries' payloads.
 func (ps *publishStream) next(items []rpc.PublishItem, maxBytes int, now time.Time) []rpc.PublishItem {
 	for first := ps.sent; ps.id != 0 && ps.sent < ps.len(); {
 		e := ps.at(ps.sent)
-		// The first entry is taken whatever its size, or a large one would never be sent.
+		// The first entry is taken whatever its size, or a large entry would never be sent.
 		if maxBytes -= int(e.bytes()); maxBytes < 0 && ps.sent > first {
 			break
 		}
@@ -296,8 +303,8 @@ func (ps *publishStream) next(items []rpc.PublishItem, maxBytes int, now time.Ti
 		}
 		item := e.item()
 		item.StreamSeq = ps.first() + uint64(ps.sent)
-		// An entry that has timed out, was moved or was withdrawn must not be stored. Its number is still sent, so that
-		// the sequence has no hole.
+		// An entry that has timed out, was deferred or was withdrawn must not be stored under this number. The number is still
+		// sent, so that the sequence has no hole.
 		item.Canceled = ps.sent < ps.canceled || e.moved || e.withdrawn()
 		items = append(items, item)
 		ps.sent++
@@ -305,7 +312,7 @@ func (ps *publishStream) next(items []rpc.PublishItem, maxBytes int, now time.Ti
 	return items
 }
 
-// rejectUnsent rejects the unnumbered entries that match. They were never sent, so they are certainly not stored.
+// rejectUnsent rejects the unnumbered entries that match. An unnumbered entry was never sent, and so is certainly not stored.
 func (ps *publishStream) rejectUnsent(err *amqp.Error, match func(entry) bool) {
 	left := slices.DeleteFunc(ps.queue.All()[ps.numbered:], func(e entry) bool {
 		if !match(e) {
@@ -318,7 +325,7 @@ func (ps *publishStream) rejectUnsent(err *amqp.Error, match func(entry) bool) {
 	ps.queue.Truncate(ps.numbered + len(left))
 }
 
-// reject completes a publish that was never numbered. The caller removes it.
+// reject completes a publish that was never numbered. The caller removes the entry.
 func (ps *publishStream) reject(e *entry, err *amqp.Error, reason model.Reason) {
 	ps.results = append(ps.results, completion{e.receipt, store.Result{Kind: store.Rejected, Err: err}, reason})
 }
@@ -326,17 +333,17 @@ func (ps *publishStream) reject(e *entry, err *amqp.Error, reason model.Reason) 
 // retryAfter is the delay suggested to publishers when there is no better estimate.
 const retryAfter = time.Second
 
-// expireUnanswered completes the entries sent up to the given time as unknown. Each drops its payload but keeps its
-// number, so that the sequence has no hole.
+// expireUnanswered completes the entries that were sent up to the given time as unknown. Each entry drops its payload but keeps
+// its number, so that the sequence has no hole.
 func (ps *publishStream) expireUnanswered(before time.Time) {
 	for ps.canceled < ps.numbered && !ps.at(ps.canceled).since.After(before) {
 		e := ps.at(ps.canceled)
 		ps.release(e)
-		// A placeholder has no receipt. Its publish has moved to a lane.
+		// A placeholder has no receipt, because the publish has moved to a deferral buffer.
 		if !e.moved {
 			ps.results = append(ps.results, completion{e.receipt, store.Result{Kind: store.Unknown, Err: unknownError(ps.shard)}, 0})
 		}
-		// The leader may still defer it, and with it the publisher's later entries.
+		// Keep user and client, because the leader may still defer this entry, and with it the publisher's later entries.
 		*e = entry{since: e.since, upload: e.upload, user: e.user, client: e.client, moved: e.moved}
 		ps.bytes += e.bytes()
 		ps.canceled++

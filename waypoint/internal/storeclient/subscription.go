@@ -13,14 +13,18 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// subscription is the router's end of one link to a durable subscription or queue. It implements store.Subscription.
-// Its methods never block and never call the consumer, so the consumer may call them from its callbacks.
+// subscription is the router's end of one link to a durable subscription or queue. It implements store.Subscription. The methods
+// never block and never call the consumer, so the consumer may call them from a callback.
 //
-// A delivery enters unacked and waiting when it arrives, leaves waiting when the consumer gets it, gets an outcome, and
-// leaves unacked when the leader reports that outcome as committed. Each new leader is sent all of unacked, which makes
-// a leader change invisible to the consumer.
+// A delivery goes through these steps:
+//  1. It arrives from the leader, and enters deliveries.unacked and deliveries.waiting.
+//  2. The consumer gets the delivery, which leaves waiting.
+//  3. The consumer gives an outcome, which is sent to the leader.
+//  4. The leader reports the outcome as committed, and the delivery leaves unacked.
+//
+// The link reports all of unacked to each new leader, which makes a leader change invisible to the consumer.
 type subscription struct {
-	// These never change.
+	// These fields never change.
 	client   *Client
 	req      store.SubscribeRequest
 	consumer store.Consumer
@@ -35,17 +39,19 @@ type subscription struct {
 
 	marks shardMarks // guarded by shard.mu
 
-	// mu guards all that follows. A part does not lock, and does not refer to the other parts.
+	// mu guards all fields below. Their types do no locking, and do not refer to each other.
 	mu     sync.Mutex
 	phase  phase
 	attach attachState
 	ending detachState
 	timer  *time.Timer // bounds the wait for the shard: first for the attach, then for the detach
 
-	credit         consumerCredit
-	leader         leaderSession
-	usage          linkUsage
-	creditThrottle creditThrottle // at the last send; only the shard's goroutine writes it, and may read it without mu
+	credit consumerCredit
+	leader leaderSession
+	usage  linkUsage
+	// creditThrottle is the value at the last send. The shard's goroutine is the only writer, and so may read the field without
+	// mu.
+	creditThrottle creditThrottle
 
 	deliveries linkDeliveries
 	ackTimeout ackTimeout
@@ -74,7 +80,7 @@ type notifications struct {
 	unconfirmed []store.Handle
 	overdue     []store.Handle
 	state       bool
-	rebound     bool // with state: the address has changed, and the consumer must authorize it before the next delivery
+	rebound     bool // Set with state if the address has changed. The consumer must authorize the new address before the next delivery.
 	drained     bool
 	readable    []func() // OnReadable callbacks of tails
 	ended       *amqp.Error
@@ -89,9 +95,10 @@ func (s *subscription) handleDeliver(session *rpc.Session, m *rpc.Deliver) {
 		return
 	}
 	s.leader.used++
-	// If the link holds this message already, the attempts tell a duplicate from a new delivery that replaces the old.
+	// If the link already holds this message, the attempt count distinguishes a duplicate from a new delivery that replaces the
+	// old delivery.
 	if d := s.deliveries.unacked[m.Seq]; d != nil && d.attempts >= m.Attempts {
-		s.shard.markDirty(s) // the duplicate used the leader's credit but not the consumer's, so replace it
+		s.shard.markDirty(s) // The duplicate used the leader's credit but not the consumer's, so replenish the leader's credit.
 		return
 	} else if d != nil {
 		s.supersede(d)
@@ -104,8 +111,8 @@ func (s *subscription) handleDeliver(session *rpc.Session, m *rpc.Deliver) {
 	s.deliveries.add(d)
 	s.countRecords()
 	s.deliveries.parked.remove(m.Seq)
-	// On probation, which follows an ack-timeout, the link may hold only one delivery.
-	// A further one was in transit when the credit was withdrawn.
+	// During probation, which follows an ack-timeout, the link may hold only one delivery. Any further delivery was already in
+	// transit when the credit was withdrawn.
 	exceedsProbation := s.ackTimeout.probation && len(s.deliveries.unacked) > len(s.ackTimeout.heldCopies)+1
 	if s.phase >= deleting || exceedsProbation || s.ackTimeout.isPaused() {
 		// The consumer must not get the message, but the leader needs an outcome to take it back.
@@ -114,7 +121,8 @@ func (s *subscription) handleDeliver(session *rpc.Session, m *rpc.Deliver) {
 		return
 	}
 	if s.ackTimeout.isProbing() && slices.Contains(s.ackTimeout.ignoredSeqs, d.seq) {
-		// If the link returned it, the leader would send it again instead of the next message.
+		// The consumer has ignored this message before, so hold the copy here. If the link released the copy, the leader would
+		// resend the same message instead of the next.
 		d.msg = nil
 		s.ackTimeout.heldCopies = append(s.ackTimeout.heldCopies, d)
 		s.shard.markDirty(s)
@@ -141,7 +149,7 @@ func (s *subscription) handleDeliver(session *rpc.Session, m *rpc.Deliver) {
 	s.refill()
 }
 
-// Release stops counting the payload against the memory budget. It is the store.Delivery.Buffer of the delivery.
+// Release stops counting the payload against the delivery memory. The consumer calls it through store.Delivery.Buffer.
 func (d *delivery) Release() {
 	s := d.sub
 	n := d.size.Swap(0)
@@ -160,7 +168,7 @@ func (s *subscription) free(n int64) {
 	s.refill()
 }
 
-// handleAttached processes the leader's attach response. The first one answers the consumer's attach.
+// handleAttached processes the leader's attach response. The link's first response also answers the consumer's attach.
 func (s *subscription) handleAttached(st *pb.SubscriptionStatus) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -173,7 +181,8 @@ func (s *subscription) handleAttached(st *pb.SubscriptionStatus) {
 		maps.Copy(properties, s.info.Properties)
 		adjustStart(properties, s.state)
 		s.info.Properties = properties
-		s.info.Address = cmp.Or(s.state.Address, s.info.Address) // the shard learns of an edit before meta finishes it
+		// The shard learns of an edit before meta finishes the edit, so the shard's address is newer.
+		s.info.Address = cmp.Or(s.state.Address, s.info.Address)
 		s.info.StoredAddresses = s.state.StoredAddresses
 		s.pending.attached = true
 	case attached:
@@ -225,12 +234,12 @@ func (s *subscription) handleOutcomeAck(ack *rpc.OutcomeAck) {
 		delete(s.deliveries.unacked, i.Seq)
 		d.releaseOutcome()
 		if undeliverable(d) && s.phase < deleting {
-			// The record ends here, but a new leader must still learn not to send the message to this link.
+			// The delivery's record is gone, but a new leader must still learn not to send the message to this link.
 			s.deliveries.parked.add(d.seq)
 		}
-		// If d carried partition loss and was accepted, this acknowledges the loss to meta.
+		// If d carried partition loss and was accepted, acknowledge the loss to meta.
 		s.ackLoss(d)
-		// The consumer learns only of the deliveries that it has got.
+		// Report only the deliveries that the consumer has received.
 		if s.phase == attached && d.delivered {
 			*report = append(*report, s.handle(d))
 		}

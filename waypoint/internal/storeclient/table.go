@@ -13,8 +13,9 @@ import (
 
 // addressTable is an immutable snapshot of the durable addresses, the policy and the shard map at one epoch of meta.
 //
-// The addresses are a base map plus a small map of changes, so that one new subscription copies only the changes. They
-// are merged into a new base once they exceed mergeThreshold.
+// Every update creates a new table. To avoid copying all addresses each time, the addresses are split into a base map, which
+// successive tables share, and a small map of changes, which is copied. When the changes grow too large, they are merged into a
+// new base; see mergeThreshold.
 type addressTable struct {
 	origin  origin
 	epoch   uint64
@@ -23,14 +24,14 @@ type addressTable struct {
 	// basePatterns and addedPatterns index the keys of base and changes that are patterns. Either may be nil.
 	basePatterns, addedPatterns *model.PatternMap[string]
 	count                       int
-	queues                      []string // that the change to this epoch added; nil after a full update
+	queues                      []string // the queues added by the update to this epoch; nil after a full update
 	policy                      *model.Policy
 	hasQueueRules               bool // the policy declares at least one queue
 	shards                      *[rpc.Slots]*shard
 }
 
-// interest is the reason why publishes to an address are not simply direct. The values are persisted.
-// A larger value than these is like subscriptionInterest, and is the rpc.Subscribers of the address.
+// interest is the reason why publishes to an address are not simply direct. The values are persisted. A value above boundInterest
+// means the same as subscriptionInterest, and also holds the rpc.Subscribers of the address.
 type interest uint32
 
 const (
@@ -38,7 +39,7 @@ const (
 	subscriptionInterest          // the address or pattern has a durable subscription
 	queueInterest                 // the address has a queue
 	tombstoneInterest             // the address's queue was removed recently, so publishes are rejected
-	boundInterest                 // the address names a bound queue, so it has consumers, but publishes are rejected
+	boundInterest                 // the address names a bound queue, which has consumers but rejects publishes
 )
 
 func (t *addressTable) interest(address string) interest {
@@ -50,7 +51,8 @@ func (t *addressTable) interest(address string) interest {
 	return t.base[address]
 }
 
-// stores reports whether publishes to an address go to its shard: it has an interest, or a pattern with one selects it.
+// stores reports whether publishes to an address go to its shard, because the address has a queue or a durable subscription, or
+// matches a subscription's pattern.
 func (t *addressTable) stores(address string) bool {
 	if in := t.interest(address); in != noInterest {
 		return in != tombstoneInterest && in != boundInterest
@@ -62,7 +64,7 @@ func (t *addressTable) matchesPattern(address string) (found bool) {
 	for _, patterns := range [...]*model.PatternMap[string]{t.basePatterns, t.addedPatterns} {
 		if patterns != nil && !found {
 			patterns.Each(address, func(pattern string) bool {
-				found = t.interest(pattern) != noInterest // changes may have removed it
+				found = t.interest(pattern) != noInterest // t.changes may have removed the pattern
 				return !found
 			})
 		}
@@ -93,12 +95,12 @@ func indexPatterns(m map[string]interest) (index *model.PatternMap[string]) {
 	return index
 }
 
-// declaresQueue reports whether the policy declares the address a queue, which may not have been created yet.
+// declaresQueue reports whether the policy declares a queue at the address. The queue may not have been created yet.
 func (t *addressTable) declaresQueue(address string) bool {
 	return t.hasQueueRules && t.policy.For(address).IsQueue() && !model.IsPattern(address)
 }
 
-// isQueue reports whether an address is a queue: the policy declares it, or it was auto-created.
+// isQueue reports whether an address is a queue, either declared by the policy or auto-created.
 func (t *addressTable) isQueue(address string) bool {
 	in := t.interest(address)
 	return in == queueInterest || in == boundInterest || t.declaresQueue(address)
@@ -148,7 +150,7 @@ func (t *addressTable) withDelta(u *tableUpdate) *addressTable {
 	if u.size() == 0 {
 		return &n
 	}
-	// Readers use t without a lock, so its map is copied.
+	// Readers use t without a lock, so t.changes must be copied.
 	n.changes = make(map[string]interest, len(t.changes)+u.size())
 	maps.Copy(n.changes, t.changes)
 	set := func(address string, in interest) {
@@ -192,7 +194,8 @@ func (t *addressTable) withDelta(u *tableUpdate) *addressTable {
 	return &n
 }
 
-// mergeThreshold, plus a sixteenth of the base's size, is the number of changes at which they are merged into the base.
+// The changes are merged into the base when they exceed mergeThreshold plus a sixteenth of the base's size. For example, a base
+// of 16,000 addresses allows 1,064 changes.
 const mergeThreshold = 64
 
 // addresses returns a new map of all durable addresses.
@@ -212,7 +215,7 @@ type tableUpdate struct {
 	add         []string
 	subscribers []uint32
 	queues      []string
-	bound       []string // also in queues
+	bound       []string // the bound queues, which are also listed in queues
 	tombstones  []string
 	del         []string
 	policy      []byte
@@ -267,7 +270,7 @@ func (c *tableUpdate) apply(t *addressTable, shardOf func(uint32) *shard) (*addr
 	case c.full:
 		n = t.withSnapshot(c)
 	case c.since != t.epoch:
-		// Changes are valid only for the table that they were computed from.
+		// An incremental update is valid only for the table that it was computed from.
 		return nil, fmt.Errorf("received changes since epoch %d at epoch %d", c.since, t.epoch)
 	default:
 		n = t.withDelta(c)

@@ -7,16 +7,16 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// deliveryTail is the store.DeliveryTail of a large delivery. It fetches chunks from the leader as the consumer reads
-// and as memory allows. A chunk counts against the delivery memory from the moment it is requested. The subscription's
-// lock guards all fields.
+// deliveryTail is the store.DeliveryTail of a large delivery: the part of the message that the leader did not send with the
+// delivery. The tail is fetched in chunks as the consumer reads and as memory allows. A chunk counts against the delivery memory
+// from the moment it is requested. subscription.mu guards all fields.
 type deliveryTail struct {
 	delivery      *delivery
 	size          uint64
 	chunks        [][]byte
 	read          uint64 // bytes read by the consumer
 	received      uint64
-	requested     uint64 // above received while a fetch is outstanding
+	requested     uint64 // exceeds received while a fetch is outstanding
 	readerWaiting bool   // the consumer has read everything buffered and waits for onReadable
 	closed        bool
 	onReadable    func()
@@ -90,7 +90,7 @@ func (f *deliveryTail) end() {
 	f.closed = true
 	s := f.delivery.sub
 	f.cancelFetch()
-	// Free only the unread bytes. Written frees those that the consumer has read.
+	// Free only the unread bytes. Written frees the bytes that the consumer has read.
 	if n := f.received - f.read; n > 0 {
 		s.free(int64(n))
 	}
@@ -115,8 +115,8 @@ func (f *deliveryTail) cancelFetch() {
 	}
 }
 
-// nextFetchSize returns the number of bytes to request now. One fetch is outstanding at a time, and the next starts
-// when the buffer is half empty.
+// nextFetchSize returns the number of bytes to request now. Only one fetch is outstanding at a time, and the next fetch starts
+// when the buffer is half empty. For example, with the usual limit of 1 MiB and 400 KiB unread, the result is at most 624 KiB.
 func (f *deliveryTail) nextFetchSize() uint64 {
 	ahead := f.received - f.read
 	limit := uint64(rpc.MaxFetchBytes)
@@ -141,7 +141,7 @@ func (s *subscription) fetchTails(session *rpc.Session) {
 		switch {
 		case n == 0 || (!f.readerWaiting && f.read == 0): // nothing to fetch, or the consumer has not started reading
 		case s.client.memory.mustWait(s.memory.full):
-			// The node or this user is out of delivery memory. wakeStarved marks the link again when there is some.
+			// The node or this user is out of delivery memory. wakeStarved marks the link again when memory is available.
 			s.shard.awaitMemory(s)
 		default:
 			f.requested = f.received + n
@@ -184,7 +184,7 @@ func (s *subscription) handleTailChunk(session *rpc.Session, m *rpc.TailChunk) {
 		default:
 			f.chunks = append(f.chunks, m.Payload)
 			f.received += n
-			// The user was charged when the chunk was requested. Only the link's own count changes now.
+			// The user was charged when the chunk was requested, so only the link's usage changes now.
 			s.usage.bytes += int64(n)
 			f.wakeReader()
 			s.shard.markDirty(s)

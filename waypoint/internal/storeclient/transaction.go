@@ -19,17 +19,24 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// A transaction has one part for each shard that it involves. A part is an entry of that shard's publish stream, so it
-// follows the router's earlier publishes, survives leader changes, and takes effect at most once. A single part commits
-// by itself. Otherwise the client has all but one prepared, sends the last to the decider, and then finishes the
-// prepared ones; see ../leader/DESIGN.md. The shards finish a transaction that the client abandons at any step.
+// A transaction has one part for each shard that it involves. A part is an entry of that shard's publish stream, so the part
+// follows the router's earlier publishes, survives leader changes, and takes effect at most once. The tails of large messages are
+// uploaded first, and the parts refer to the uploads.
 //
-// The tails of large messages are uploaded first, and the parts refer to the uploads.
+// A single part commits by itself. Several parts need a two-phase commit, in which one shard is the decider (see
+// ../leader/DESIGN.md). For example, with 10 KiB for shard 1 and 2 KiB each for shards 2 and 3:
+//  1. The client has shards 2 and 3 prepare their parts.
+//  2. The client sends the largest part to its shard, 1. The commit of that part is the decision.
+//  3. The client tells shards 2 and 3 to commit or abort.
+//
+// If the client abandons the transaction at any step, the shards finish it by themselves.
 
 const (
-	// maxRejectionBytes bounds the errors of a transaction's rejected outcomes. Each is shortened to an equal share.
+	// maxRejectionBytes bounds the total size of the errors in a transaction's rejected outcomes. Each error is shortened to an
+	// equal share.
 	maxRejectionBytes = 256 << 10
-	// minRejectionShare still holds a condition and a line of text. Beyond about 1,400 long errors, later ones are left out.
+	// minRejectionShare is the smallest share, which still holds a condition and a line of text. After about 1,400 long errors,
+	// maxRejectionBytes is used up and further errors are omitted.
 	minRejectionShare = 256
 )
 
@@ -54,10 +61,10 @@ type transactionPart struct {
 	user      string
 	client    selector.ClientHash
 	publishes []rpc.PublishItem
-	bytes     int // of their payloads, without the tails
+	bytes     int // size of the publishes' payloads, without the tails
 	outcomes  []*pb.TransactionOutcome
 
-	uploads      []*upload // of the tails
+	uploads      []*upload // the uploads of the publishes' tails
 	uploadStream uint64    // see pb.TransactionPart
 }
 
@@ -65,7 +72,7 @@ type transactionPart struct {
 type largePublish struct {
 	store.Publish
 	part   *transactionPart
-	index  int // in part.publishes
+	index  int // index in part.publishes
 	upload *upload
 }
 
@@ -79,7 +86,8 @@ func (c *Client) Commit(tx store.Transaction, done func(store.Result)) {
 	t := &transaction{client: c, outcomes: tx.Outcomes, parts: map[*shard]*transactionPart{}, done: done}
 	c.transactions.active.Add(1)
 	err := cmp.Or(t.addPublishes(tx.Publishes), t.addOutcomes(), t.checkShards())
-	// The cases that return have handed the transaction over. The others reject it before anything is sent.
+	// A case that returns has handed the transaction to sendParts or uploadAndSendParts, which completes it. The other cases
+	// reject the transaction before anything is sent.
 	switch {
 	case err != nil:
 	case len(t.large) == 0:
@@ -108,7 +116,7 @@ func (t *transaction) uploadAndSendParts() {
 	t.sendParts()
 }
 
-// uploadTails uploads the tails of the large messages, and refers to the uploads in the parts. No part has been sent yet, so
+// uploadTails uploads the tails of the large messages, and stores the upload IDs in the parts. No part has been sent yet, so
 // after an error nothing takes effect.
 func (t *transaction) uploadTails() *amqp.Error {
 	results := make(chan store.Result, len(t.large))
@@ -129,9 +137,9 @@ func (t *transaction) uploadTails() *amqp.Error {
 		}
 	}
 	for _, p := range t.large {
-		u := p.upload // it has ended, so it no longer changes
+		u := p.upload // the upload has ended, so it can be read without the lock
 		if p.part.uploadStream != 0 && p.part.uploadStream != u.stream {
-			return errNoQuorum // a stream has expired with its uploads
+			return errNoQuorum // the stream expired between two uploads, and the earlier upload is gone
 		}
 		p.part.uploadStream = u.stream
 		item := &p.part.publishes[p.index]
@@ -144,7 +152,7 @@ func (t *transaction) uploadTails() *amqp.Error {
 // sendParts commits the parts, and completes the transaction.
 func (t *transaction) sendParts() {
 	c := t.client
-	// The shard with the most bytes decides, because the others write their payloads twice.
+	// The shard with the most bytes is the decider, because the other shards write their payloads twice.
 	parts := slices.SortedFunc(maps.Values(t.parts), func(a, b *transactionPart) int {
 		return cmp.Or(cmp.Compare(b.bytes, a.bytes), cmp.Compare(a.shard.id, b.shard.id))
 	})
@@ -152,7 +160,7 @@ func (t *transaction) sendParts() {
 	case len(parts) == 0:
 		t.complete(store.Result{Kind: store.Committed})
 	case len(parts) == 1:
-		// One shard commits its part atomically, so it needs neither an ID nor a second phase.
+		// A shard commits its part atomically, so a single part needs neither a transaction ID nor a second phase.
 		parts[0].send(nil, nil, t.complete)
 	case !c.spawn(func() { t.complete(t.commitAcrossShards(parts[0], parts[1:])) }):
 		t.complete(store.Result{Kind: store.Rejected, Err: errNoQuorum})
@@ -199,7 +207,7 @@ func (t *transaction) addOutcomes() *amqp.Error {
 			x = sub.transactionOutcome(o.Handle)
 		}
 		if x == nil {
-			// The transaction cannot settle this delivery, so none of it may take effect.
+			// The transaction cannot settle this delivery, so the whole transaction must fail.
 			lost := &pb.Refusal{Condition: string(amqp.ErrCondTransactionRollback), Reason: uint32(model.ReasonDeliveryLost)}
 			return refusalError(o.Handle.Shard, lost)
 		}
@@ -228,8 +236,7 @@ func (t *transaction) addOutcomes() *amqp.Error {
 	return nil
 }
 
-// transactionOutcome returns an outcome that accepts a delivery, or nil if the link no longer has that delivery
-// unsettled.
+// transactionOutcome returns an outcome that accepts a delivery, or nil if h is no longer an unsettled delivery of the link.
 func (s *subscription) transactionOutcome(h store.Handle) *pb.TransactionOutcome {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -240,8 +247,8 @@ func (s *subscription) transactionOutcome(h store.Handle) *pb.TransactionOutcome
 	return &pb.TransactionOutcome{Sub: s.link.sub, Gen: s.link.gen, Seq: d.seq, Attempts: d.attempts}
 }
 
-// complete reports the result. The shard has settled the deliveries of a committed transaction, and acknowledges their
-// outcomes like any repeated ones, which releases them here.
+// complete reports the result. After a commit, complete also passes each outcome to its link. The shard has already settled those
+// deliveries, and acknowledges the outcomes like any repeated outcome, which lets the links forget the deliveries.
 func (t *transaction) complete(r store.Result) {
 	if r.Kind == store.Committed {
 		for _, o := range t.outcomes {
@@ -260,7 +267,7 @@ func (t *transaction) complete(r store.Result) {
 // commitAcrossShards runs the two-phase commit. It blocks.
 func (t *transaction) commitAcrossShards(decider *transactionPart, others []*transactionPart) store.Result {
 	c := t.client
-	// The transaction's ID names the decider's stream, so that must exist first.
+	// The transaction's ID includes the ID of the decider's stream, so that stream must exist first.
 	stream := decider.shard.awaitStream()
 	if stream == 0 {
 		return store.Result{Kind: store.Rejected, Err: decider.shard.errNoLeader}
@@ -293,7 +300,7 @@ func (t *transaction) commitAcrossShards(decider *transactionPart, others []*tra
 		switch r := next(); r.Kind {
 		case store.Rejected:
 			result = r
-		case store.Unknown: // the part may be prepared, but there will be no decision
+		case store.Unknown: // the part may be prepared, but the decider's part will never be sent
 			result = store.Result{Kind: store.Rejected, Err: errNoQuorum}
 		}
 	}
@@ -303,8 +310,8 @@ func (t *transaction) commitAcrossShards(decider *transactionPart, others []*tra
 		result = next()
 	}
 
-	// Phase two: tell the prepared shards. After an unknown result the client does not know the decision, and leaves
-	// them to the shards.
+	// Phase two: send the decision to the prepared shards. If the result is unknown, so is the decision, and the shards must
+	// finish the transaction by themselves.
 	switch result.Kind {
 	case store.Committed:
 		if err := finish(true, publishTimeout); err != nil {
@@ -320,7 +327,7 @@ func (t *transaction) commitAcrossShards(decider *transactionPart, others []*tra
 	return result
 }
 
-// send appends the part to its shard's publish stream. id is nil if it is the only part.
+// send appends the part to its shard's publish stream. id is nil if the transaction has no other part.
 func (p *transactionPart) send(id *pb.TransactionID, participants []uint32, receipt partReceipt) {
 	payload, err := proto.Marshal(&pb.TransactionPart{
 		Id: id, Participants: participants, Publishes: rpc.EncodePublishes(p.publishes), Outcomes: p.outcomes,
@@ -351,7 +358,8 @@ func (s *shard) awaitStream() uint64 {
 	}
 }
 
-// sendFragments sends all but the end of a part that is too large for one packet, and removes that from the item.
+// sendFragments handles a part that is too large for one packet. It sends the start of the payload as fragments, and leaves only
+// the remainder in item.
 func sendFragments(session *rpc.Session, item *rpc.PublishItem) {
 	for ; len(item.Payload) > rpc.MaxInlineBytes; item.Payload = item.Payload[rpc.MaxPartBytes:] {
 		session.Send(&pb.TransactionFragment{Data: item.Payload[:rpc.MaxPartBytes]})

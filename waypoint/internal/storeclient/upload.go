@@ -13,31 +13,33 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// upload is a large publish whose tail is being sent to the shard, in parts, as the publisher supplies it. Once all
-// parts are committed, its head enters the publish stream like any other publish. Until then it has no sequence number,
-// so a failure always means that the message is not stored.
+// upload is a large publish whose tail is being sent to the shard. The tail is sent in parts as the publisher supplies the bytes,
+// so that the client never buffers the whole message. For example, a tail of 10 MiB takes at least 40 parts of 256 KiB, of which
+// at most 8 (2 MiB) are in memory at a time.
 //
-// The upload of a transaction's message has no head. It waits in shard.uploaded until the transaction ends.
+// Once all parts are committed, the message's head enters the publish stream like any other publish. Until then the publish has
+// no sequence number, so a failure always means that the message is not stored.
+//
+// The upload of a transaction's message has no head, and waits in shard.uploaded until the transaction ends.
 //
 // Invariants:
-//
 //   - parts holds the bytes from committed to size, in order. Only the last part can be open.
-//   - A part stays in memory until it is committed, because a new leader may need it and a tail is read only once.
-//   - An upload's ID is valid only in the stream that assigned it.
+//   - A part stays in memory until committed, because a new leader may need the part and a tail can be read only once.
+//   - An upload's ID is valid only in the stream that assigned the ID.
 //
-// The shard's lock guards all fields. Only the shard's goroutine reads and closes the tail, without the lock.
+// shard.mu guards all fields. Only the shard's goroutine reads and closes the tail, without the lock.
 type upload struct {
 	entry
 	tail         store.Tail
-	stream       uint64        // the stream in which its ID was assigned; 0 until a part is sent
+	stream       uint64        // the stream that assigned the upload's ID; 0 until a part is sent
 	parts        []*uploadPart // read and not yet committed
-	sent         int           // how many parts the current leader has been sent
+	sent         int           // how many of parts have been sent to the current leader
 	committed    uint64        // bytes committed, which precede parts
 	size         uint64        // bytes read
 	idle         bool          // waiting for the tail's OnReadable callback
 	eof          bool          // the tail has been read to its end
 	ended        bool
-	lastProgress time.Time // the last commit, or the last send with nothing outstanding
+	lastProgress time.Time // time of the last commit, or of the last send with nothing outstanding
 }
 
 // uploadPart is a buffered piece of a tail. A closed part takes no more bytes and can be sent.
@@ -51,8 +53,8 @@ type uploadPart struct {
 const (
 	// maxUploadParts bounds the uncommitted parts of one upload.
 	maxUploadParts = 8
-	// minPartBytes is the smallest part sent for a slow publisher, because each part costs a log entry. It does not
-	// apply while memory is scarce.
+	// minPartBytes is the smallest part that is sent for a slow publisher, because each part costs a log entry. The minimum does
+	// not apply to the last part, or while memory is scarce.
 	minPartBytes = 64 << 10
 )
 
@@ -74,8 +76,8 @@ func (s *shard) addUpload(u *upload) {
 	s.uploadHeadBytes += u.bytes()
 }
 
-// expireUploads rejects the uploads that have waited too long for a leader, sends the list of active uploads if it has
-// shrunk, and returns the next deadline. It must precede everything else that a step sends. The caller holds s.mu.
+// expireUploads rejects the uploads that have waited too long for a leader, sends the list of active uploads if the list has
+// shrunk, and returns the next deadline. A step must call expireUploads before sending anything else. The caller holds s.mu.
 func (s *shard) expireUploads(session *rpc.Session, now time.Time) (next time.Time) {
 	for _, u := range slices.Clone(s.uploads) {
 		since := u.lastProgress
@@ -84,7 +86,7 @@ func (s *shard) expireUploads(session *rpc.Session, now time.Time) (next time.Ti
 		case session != nil && u.sent == 0:
 			continue // waiting for its publisher or for memory, not for the leader
 		case u.stream == 0:
-			// No part was ever sent, so it waits for a leader only as long as any unsent publish.
+			// No part was ever sent, so the timeout is the same as for any unsent publish.
 			since = u.since
 			timeout = u.unsentTimeout(s.client.cfg.LeaderTimeout)
 		}
@@ -105,7 +107,7 @@ func (s *shard) expireUploads(session *rpc.Session, now time.Time) (next time.Ti
 	return next
 }
 
-// activeUploads returns the IDs of the uploads that the shard must retain: the unfinished ones, and those of unanswered
+// activeUploads returns the IDs of the uploads that the shard must retain: the unfinished uploads, and the uploads of unanswered
 // publishes and transactions.
 func (s *shard) activeUploads() (live []uint64) {
 	for _, u := range s.uploads {
@@ -114,7 +116,7 @@ func (s *shard) activeUploads() (live []uint64) {
 		}
 	}
 	for _, u := range s.uploaded {
-		// Upload IDs restart with each stream, so one from an expired stream could name another upload.
+		// Upload IDs restart with each stream, so an ID from an expired stream could name another upload.
 		if u.stream == s.stream.id {
 			live = append(live, u.upload)
 		}
@@ -141,7 +143,8 @@ func (s *shard) pumpUploads(session *rpc.Session) (more bool) {
 	s.mu.Lock()
 	list := slices.Clone(s.uploads)
 	ended := s.endedUploads
-	// The uploads take turns at the budget, or a new one would wait until the earlier ones have ended.
+	// The upload that has waited longest gets the first claim on the budget. Otherwise a new upload would starve until the
+	// earlier uploads have ended.
 	slices.SortStableFunc(list, func(a, b *upload) int { return a.lastProgress.Compare(b.lastProgress) })
 	s.endedUploads = nil
 	s.mu.Unlock()
@@ -163,8 +166,7 @@ func (s *shard) pumpUploads(session *rpc.Session) (more bool) {
 	return more
 }
 
-// read reads from the tail into the open part, or into a new one if the budget allows. It reports whether more may be
-// readable.
+// read reads from the tail into the open part, or into a new part if the budget allows. It reports whether more may be readable.
 func (s *shard) read(u *upload) (more bool) {
 	s.mu.Lock()
 	p := u.openPart(&s.client.uploadBudget)
@@ -178,7 +180,7 @@ func (s *shard) read(u *upload) (more bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if u.ended {
-		// It ended during the read. The next pumpUploads frees its parts.
+		// The upload ended during the read. The next pumpUploads frees the parts.
 		return false
 	}
 	p.n += n
@@ -188,7 +190,7 @@ func (s *shard) read(u *upload) (more bool) {
 		u.idle = false
 	}
 	if p.n == 0 {
-		// Return the empty part, so that a silent publisher does not hold it.
+		// Free the empty part, so that an idle publisher does not hold a buffer.
 		u.parts = u.parts[:len(u.parts)-1]
 		p.free(&s.client.uploadBudget)
 	}
@@ -226,13 +228,13 @@ func (p *uploadPart) free(budget *uploadBudget) {
 	budget.release()
 }
 
-// sendParts sends the closed parts. Once all are committed, it moves the publish to the stream and returns true. The
-// caller holds s.mu.
+// sendParts sends the closed parts. Once the whole tail is committed, sendParts moves the publish to the stream and returns true.
+// The caller holds s.mu.
 func (s *shard) sendParts(u *upload, session *rpc.Session) (done bool) {
 	if n := len(u.parts); n > 0 {
 		p := u.parts[n-1]
-		// A partial part is sent only if no earlier one is outstanding. Otherwise it can keep filling. While memory is
-		// scarce, even a small one is sent, because the commit frees its buffer.
+		// A partly filled part is sent only if no earlier part is outstanding, and otherwise keeps filling. While memory is
+		// scarce, even a part below minPartBytes is sent, because the commit frees its buffer.
 		flush := n == 1 && (p.n >= minPartBytes || s.client.uploadBudget.scarce())
 		p.closed = p.closed || p.n == len(p.b) || u.eof || flush
 	}
@@ -266,9 +268,9 @@ func (s *shard) sendParts(u *upload, session *rpc.Session) (done bool) {
 	return true
 }
 
-// uploadForTransaction starts to upload the tail of a transaction's message, and calls receipt once the shard has stored all
-// of it or refused it. The caller must be a goroutine of Client.spawn, so that the shard is not closed, and must call
-// endTransactionUploads.
+// uploadForTransaction starts to upload the tail of a transaction's message, and calls receipt once the shard has stored the
+// whole tail or refused the upload. The caller must run on a goroutine from Client.spawn, which keeps the shard from being
+// closed, and must call endTransactionUploads later.
 func (s *shard) uploadForTransaction(p *store.Publish, receipt partReceipt) *upload {
 	u := s.newUpload(&store.Publish{Address: p.Address, User: p.User, Tail: p.Tail, Receipt: receipt}, false)
 	s.mu.Lock()
@@ -278,7 +280,8 @@ func (s *shard) uploadForTransaction(p *store.Publish, receipt partReceipt) *upl
 	return u
 }
 
-// endTransactionUploads has the shard discard those of a transaction's uploads that its part has not taken over.
+// endTransactionUploads tells the shard to discard a transaction's uploads, except for uploads that the transaction's part has
+// taken over.
 func (s *shard) endTransactionUploads(uploads []*upload) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -292,7 +295,7 @@ func (s *shard) endTransactionUploads(uploads []*upload) {
 	s.wakeUp()
 }
 
-// handleUploadAck releases the committed parts of an upload, or rejects it if the leader has refused it.
+// handleUploadAck frees the committed parts of an upload, or rejects the upload if the leader reports a refusal.
 func (s *shard) handleUploadAck(session *rpc.Session, m *pb.UploadAck) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -323,8 +326,8 @@ func (s *shard) handleUploadAck(session *rpc.Session, m *pb.UploadAck) error {
 	return nil
 }
 
-// resumeUploads continues the uploads in a new session, from their first uncommitted part. If the stream has expired,
-// an upload restarts if all its bytes are still in memory, and is rejected otherwise. The caller holds s.mu.
+// resumeUploads continues each upload in a new session, from the first uncommitted part. If the stream has expired, an upload
+// restarts if all its bytes are still in memory, and is rejected otherwise. The caller holds s.mu.
 func (s *shard) resumeUploads() {
 	for _, u := range slices.Clone(s.uploads) {
 		u.sent = 0
@@ -341,7 +344,8 @@ func (s *shard) resumeUploads() {
 			s.rejectUpload(u)
 		}
 	}
-	// The last list may have been lost with the previous session, so send one if the stream has ever had an upload.
+	// The last list of active uploads may have been lost with the previous session, so resend the list if the stream has ever had
+	// an upload.
 	s.stream.uploadsChanged = s.stream.lastUpload > 0
 }
 
@@ -351,7 +355,7 @@ func (s *shard) rejectUpload(u *upload) {
 	s.abortUpload(u)
 }
 
-// abortUpload ends an upload and has the shard discard its parts. The caller holds s.mu.
+// abortUpload ends an upload and tells the shard to discard the parts. The caller holds s.mu.
 func (s *shard) abortUpload(u *upload) {
 	s.removeUpload(u)
 	shardMayHaveParts := u.stream != 0 && u.stream == s.stream.id
@@ -359,8 +363,8 @@ func (s *shard) abortUpload(u *upload) {
 	s.wakeUp()
 }
 
-// removeUpload unregisters an upload. The shard's goroutine, which may be reading from it, releases it later. The
-// caller holds s.mu.
+// removeUpload unregisters an upload. The shard's goroutine may be reading the tail, so that goroutine releases the upload later.
+// The caller holds s.mu.
 func (s *shard) removeUpload(u *upload) {
 	s.uploads = slices.DeleteFunc(s.uploads, func(o *upload) bool { return o == u })
 	s.uploadHeadBytes -= u.bytes()

@@ -14,8 +14,8 @@ var errTailClosed = errors.New("the delivery has ended")
 // partBuffers recycles the buffers of upload parts.
 var partBuffers = sync.Pool{New: func() any { return new([rpc.MaxPartBytes]byte) }}
 
-// uploadBudget bounds the memory of all uploads, in parts. An upload that gets no part is not read, which blocks its
-// publisher.
+// uploadBudget bounds the memory of all uploads, counted in parts. A node sets Config.UploadBytes to 2 MiB, which is 8 parts. If
+// an upload cannot get a part, its tail is not read, which blocks the publisher.
 type uploadBudget struct {
 	used        atomic.Int64
 	total       int64
@@ -23,7 +23,7 @@ type uploadBudget struct {
 	onAvailable func()      // must not block
 }
 
-// scarce reports whether each upload is limited to one part.
+// scarce reports whether half of the budget is used, which limits each upload to one part.
 func (b *uploadBudget) scarce() bool { return b.used.Load() >= b.total/2 }
 
 func (b *uploadBudget) acquire() bool {

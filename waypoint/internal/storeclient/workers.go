@@ -5,19 +5,19 @@ import (
 	"sync"
 )
 
-// userWorkers runs the jobs that call meta, with a bounded number of goroutines for each user. Further jobs wait in order.
-// A user who floods meta therefore waits at its own router, and leaves meta's capacity to the others (G15).
+// userWorkers runs the jobs that call meta, on a bounded number of goroutines for each user. Further jobs wait in order. The
+// requests of a user who floods meta therefore queue at the router, which leaves meta's capacity to other users (G15).
 type userWorkers struct {
 	limit int               // goroutines per user
 	spawn func(func()) bool // Client.spawn
 
 	mu    sync.Mutex
-	users map[string]*userJobs // those with a running job
+	users map[string]*userJobs // only the users with a running job
 }
 
 type userJobs struct {
 	running int
-	waiting list.List // of func(); empty unless running is at the limit
+	waiting list.List // holds func() values; empty unless running is at the limit
 }
 
 // maxLinkWorkers bounds one user's concurrent attaches and removals. Meta commits that many in one command.
@@ -27,8 +27,8 @@ func newUserWorkers(limit int, spawn func(func()) bool) *userWorkers {
 	return &userWorkers{limit: limit, spawn: spawn, users: map[string]*userJobs{}}
 }
 
-// add runs job on another goroutine. ok is false if the client is closed. If the job has to wait, withdraw removes it
-// unless it has started, and reports whether it did. Otherwise withdraw is nil.
+// add runs job on another goroutine. ok is false if the client is closed. If the job starts at once, withdraw is nil. Otherwise
+// withdraw removes the job if it is still waiting, and reports whether the job was removed.
 func (w *userWorkers) add(user string, job func()) (withdraw func() bool, ok bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -48,7 +48,7 @@ func (w *userWorkers) add(user string, job func()) (withdraw func() bool, ok boo
 	return func() bool {
 		w.mu.Lock()
 		defer w.mu.Unlock()
-		// Remove does nothing if a worker has taken the job, so the length shows whether it was still waiting.
+		// Remove does nothing if a worker has taken the job, so the length shows whether the job was still waiting.
 		before := jobs.waiting.Len()
 		jobs.waiting.Remove(element)
 		return jobs.waiting.Len() < before
