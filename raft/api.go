@@ -14,16 +14,16 @@ type Entry struct {
 	Time int64
 	// Timeline interprets elapsed times. It is the same on all replicas at this entry.
 	Timeline *clustertime.Timeline
-	// Data is the command. It is valid until Apply returns, and must not be modified. The state can refer to a part of
-	// it with a storage.Pointer.
+	// Data is the command. The slice is valid until Apply returns, and must not be modified. The state can refer to a part of
+	// Data with a storage.Pointer.
 	Data []byte
 }
 
 // StateMachine is the replicated state of a group. Its methods are never called concurrently. State keys that begin
 // with a zero byte are reserved for this package.
 type StateMachine interface {
-	// Apply executes a command. It is called on every replica, in log order, for each command that is not void. It must
-	// be deterministic, and may write only to b. The result is returned to the proposer. After a restart, commands
+	// Apply executes a command. It is called on every replica, in log order, for each command that is not void (see ErrVoid).
+	// Apply must be deterministic, and may write only to b. The result is returned to the proposer. After a restart, commands
 	// whose writes were not yet durable are applied again.
 	Apply(b *storage.Batch, e Entry) any
 
@@ -31,22 +31,23 @@ type StateMachine interface {
 	// logs. Applied is also called for entries that Apply does not see, such as void commands and configurations.
 	Applied(index uint64)
 
-	// Restore reloads in-memory state from storage. It is called before the first Apply, and after a snapshot has
-	// replaced the state or a damaged replica has discarded it.
+	// Restore reloads in-memory state from storage. It is called before the first Apply, after a snapshot has replaced the state,
+	// and after a damaged replica has discarded the state.
 	Restore() error
 }
 
 // Leadership is a replica's view of its group's leader.
 type Leadership struct {
-	// Leader is true if this replica leads and has applied everything that was committed before its epoch.
+	// Leader is true if this replica is the leader, and has applied everything that was committed before the current epoch.
 	Leader bool
 	// Term is the current Raft term.
 	Term uint64
 	// Epoch identifies the period in which commands may be proposed, and is 0 unless Leader is true. An epoch ends when
-	// leadership is lost or one of its commands fails; the caller must then discard anything that it derived from
-	// unapplied commands. Epochs increase, and are local to this process.
+	// leadership is lost or any command of the epoch fails. The caller must then discard anything derived from unapplied
+	// commands. Epochs increase, and are local to this process.
 	Epoch uint64
-	// LeaderNode is the name of the leader's node, or "" if it is unknown. It can name this node before Leader is true.
+	// LeaderNode is the name of the leader's node, or "" if the leader is unknown. LeaderNode can name this node before Leader is
+	// true.
 	LeaderNode string
 }
 
@@ -56,35 +57,38 @@ type Member = membership.Member
 // Report is the latest status that this node has received from a member.
 type Report struct {
 	Member
-	Live      bool // received recently, from this replica at its configured address
+	Live      bool // the status arrived recently, from this replica at its configured address
 	DiskFree  int64
-	DiskTotal int64 // 0 if it is unknown
-	DiskLow   int64 // the free bytes below which the level is storage.SpaceLow
+	DiskTotal int64 // in bytes; 0 if unknown
+	DiskLow   int64 // the DiskFree below which DiskLevel is storage.SpaceLow
 	DiskLevel storage.SpaceLevel
 	Applied   uint64
 	LastIndex uint64 // last index in the member's log
 	Damaged   bool   // see Status.Damaged
 
-	FeatureLevel uint32 // the highest that the member supports
+	FeatureLevel uint32 // the highest feature level that the member supports
 
 	Transfer   Transfer
 	Comparison ComparisonStatus
 
-	// For this node's own replica, only Group.Survey sets these.
+	// For this node's own replica, only Group.Survey sets the next three fields.
 	CaughtUp bool   // see Group.CaughtUp
 	Problem  string // see Status.Problem
-	Size     int64  // disk space of the replica in bytes, or 0 if it is unknown
+	Size     int64  // disk space of the replica in bytes, or 0 if unknown
 
-	Links map[string]Link // from the member's node to the other members, by name; nil if it runs an earlier release
+	// Links describes the connections from the member's node to the other members, by name. It is nil if the member runs an
+	// earlier release.
+	Links map[string]Link
 }
 
 // Link describes one direction of the connection between two members.
 type Link = membership.Link
 
-// Transfer is the progress of the snapshot that a replica is receiving, in bytes. It is zero if there is none.
+// Transfer is the progress of the snapshot that a replica is receiving, in bytes. The zero value means that no transfer is in
+// progress.
 type Transfer = membership.Transfer
 
-// ComparisonStatus is a replica's part in the latest comparison of the group's replicas.
+// ComparisonStatus is a replica's progress and result in the latest comparison of the group's replicas.
 type ComparisonStatus = membership.ComparisonStatus
 
 // canTakeOver reports whether leadership may be transferred to the member.
@@ -93,8 +97,8 @@ func (r Report) canTakeOver() bool { return !r.Self && r.Voter && r.Live && !r.D
 // Status describes this node's replica of a group, for operators and metrics.
 type Status struct {
 	Leadership
-	// State is "leader", "follower", "candidate", "waiting" (for the cluster to form), "damaged" (not voting until
-	// it is reseeded), "dormant" (see Group.Dormant), "removed", "failed" or "closed".
+	// State is "leader", "follower", "candidate", "waiting" (for the cluster to form), "damaged" (not voting until reseeded),
+	// "dormant" (see Group.Dormant), "removed", "failed" or "closed".
 	State         string
 	Replica       string
 	LastIndex     uint64
@@ -108,6 +112,6 @@ type Status struct {
 	Suspended     bool  // the watchdog has disconnected this replica
 	Installed     int64 // snapshots installed from a leader since the group was opened
 
-	Damaged bool   // the replica has lost data and does not serve; State shows whether it still votes
+	Damaged bool   // the replica has lost data and does not serve; State shows whether the replica still votes
 	Problem string // describes the damage, or why the replica has stopped; otherwise ""
 }

@@ -18,58 +18,59 @@ import (
 // ErrNoData is returned by Assess and Recover for a data directory that has no replica to recover from.
 var ErrNoData = errors.New("the data directory holds no data of a cluster")
 
-// Assessment describes a data directory and the other members, before a recovery.
+// Assessment describes a data directory and the other members, so that an operator can decide whether to recover the cluster from
+// that directory.
 type Assessment struct {
 	Interrupted bool   // an earlier recovery has not finished
 	Excluded    string // why the directory may not serve, or ""; see Node.Excluded
 	Damaged     bool   // a replica in this directory is damaged, even if an import replaces it
-	// Merged means that the recovery depends on several directories: there are imports, or not every member stores
+	// Merged means that the recovery depends on several directories, because there are imports or because not every member stores
 	// every group.
 	Merged   bool
 	Outdated []string // the nodes that have run again since their groups were exported
 	Replicas []ReplicaAssessment
 	Members  []MemberAssessment // the other members
-	// RefusalReason says why the cluster must not be recovered from this directory now, and what to do instead. It is ""
-	// if the members that respond give no such reason.
+	// RefusalReason says why the cluster must not be recovered from this directory at present, and what to do instead. It is ""
+	// if the responses of the members show no such reason.
 	RefusalReason string
 }
 
 // ReplicaAssessment describes the copy of one group that a recovery would use.
 type ReplicaAssessment struct {
 	Group     uint32
-	Node      string    // whose replica it was; "" if there is no copy
-	Source    int       // 0 if the copy is in this directory, and otherwise the number of its import, from 1
+	Node      string    // the node that the copy comes from; "" if there is no copy
+	Source    int       // 0 if the copy is in this directory; otherwise the number of the import, counting from 1
 	LastIndex uint64    // 0 if there is no copy
 	LastWrite time.Time // when the leader wrote the entry at LastIndex; zero if unknown
-	// Committed is the highest index that another member is known to have committed, and CommittedBy that member.
-	// Entries beyond it may exist too.
+	// Committed is the highest index that another member is known to have committed, and CommittedBy names that member. Later
+	// entries may exist too.
 	Committed   uint64
 	CommittedBy string
 	Voter       bool  // false if the replica was still being copied from another node
 	Damage      error // what the replica has lost, or nil
-	Stale       bool  // the group had moved away from the replica
-	Confirmed   bool  // the copies of a majority of the voters show that this one has every committed entry
+	Stale       bool  // the group had moved away from the replica's node
+	Confirmed   bool  // the copy has every committed entry, because a majority of the voters have nothing newer
 
 	Holders   []string // the members that stored the group
-	Unchecked []string // the members without an import that may have a better copy
+	Unchecked []string // the members that have supplied no import, and may have a better copy
 
-	own membership.Copy // in this directory
+	own membership.Copy // the copy in this directory
 }
 
 // MemberAssessment describes the response of another member.
 type MemberAssessment struct {
 	Name           string
 	Err            error    // why there is no response, or nil
-	Exported       bool     // one of the imports is from this member
+	Exported       bool     // an import comes from this member
 	OtherFormation bool     // the member belongs to another formation
-	Removed        bool     // it reports that this directory's node was removed, and nothing about its data
-	HasData        bool     // it has entries of this formation
-	Newer          []uint32 // the groups in which it has more entries than this directory
+	Removed        bool     // the member reports that this directory's node was removed, and reports nothing about data
+	HasData        bool     // the member has log entries of this formation
+	Newer          []uint32 // the groups in which the member has more entries than this directory
 }
 
-// Assess reads a data directory that no Node is using, and requests the status of the other members, on which that has
-// no effect. It uses Store, Peers, Dial, RPCTimeout and Fatal of cfg. It describes the given groups, and all others of
-// which there is a trace. imports are the inventories of RecoveryConfig.Imports.
+// Assess reads a data directory that no Node is using, and requests the status of the other members. The requests have no effect
+// on the members. Assess uses the fields Store, Peers, Dial, RPCTimeout and Fatal of cfg. The result covers the given groups, and
+// every other group that an inventory or a member mentions. imports are the inventories of RecoveryConfig.Imports.
 func Assess(ctx context.Context, cfg Config, groups []uint32, imports []Inventory) (Assessment, error) {
 	n, err := newNode(cfg.withDefaults())
 	if err != nil {
@@ -116,10 +117,11 @@ func mergeRefusalReason(survivors membership.Inventories, responses []*membershi
 	own := survivors[0]
 	listed, wasListed := own.Roster.Node(own.Node())
 	if wasListed && (membership.Survivor{Directory: own.Directory, Since: listed.Since}).RemovedIn(survivors.Roster()) {
-		// The members would disown the result; see internal/membership/lineage.go.
+		// The members would reject a formation that was recovered from a removed node; see internal/membership/lineage.go.
 		return fmt.Sprintf("node %s was removed from the cluster; export its shards, and recover a current member", own.Node())
 	}
-	// Even a member that leads nothing can complete a quorum later, and then accept messages that no export has.
+	// All members with data must be stopped. Even a member that leads no group can complete a quorum later, and then accept
+	// messages that no export contains.
 	var running []string
 	for _, s := range responses {
 		hasEntries := slices.ContainsFunc(s.Groups, func(gs membership.GroupStatus) bool { return max(gs.Last, gs.Applied) > 0 })
@@ -134,8 +136,8 @@ func mergeRefusalReason(survivors membership.Inventories, responses []*membershi
 	return ""
 }
 
-// probeMembers returns all other members, and the responses of those that are reachable. It includes the nodes that only
-// Config.Peers lists, because they may have been added while this node was down.
+// probeMembers returns all other members, and the responses of the reachable members. The result includes nodes that only
+// Config.Peers lists, because such nodes may have been added while this node was down.
 func probeMembers(ctx context.Context, n *Node, roster Roster) (members []MemberAssessment, responses []*membership.NodeStatus) {
 	roster = membership.WithAddresses(roster, n.cfg.Peers)
 	peers := slices.Concat(roster.Nodes, membership.Contacts(roster, n.cfg.Peers))
@@ -172,7 +174,8 @@ func assessReplica(survivors membership.Inventories, id uint32) ReplicaAssessmen
 	return r
 }
 
-// compare adds what the members' responses show.
+// compare checks the members' responses against this directory's record. It completes a.Members and a.Replicas, and sets
+// a.RefusalReason if a recovery is unsafe or unnecessary.
 func (a *Assessment) compare(self string, rec journal.Record, responses []*membership.NodeStatus) {
 	own := rec.Membership
 	listed, _ := rec.Roster.Node(self)
@@ -183,13 +186,13 @@ func (a *Assessment) compare(self string, rec journal.Record, responses []*membe
 		m := &a.Members[slices.IndexFunc(a.Members, func(m MemberAssessment) bool { return m.Name == name })]
 		switch theirs := s.Membership; {
 		case !theirs.Member() || s.Excluded:
-			// The node has joined no cluster, or its directory may never serve again. Its data does not count.
+			// Ignore the node's data, because the node has joined no cluster or its directory may never serve again.
 			continue
 		case theirs.Formation != own.Formation:
 			m.OtherFormation = true
 			switch {
 			case own.Succeeds(theirs):
-				// This directory was recovered from the member's formation, which matters only if that still has a
+				// This directory was recovered from the member's formation. That earlier formation matters only if it still has a
 				// leader.
 				if s.Serving {
 					original = append(original, name)
@@ -228,7 +231,8 @@ func (a *Assessment) compare(self string, rec journal.Record, responses []*membe
 			withData = append(withData, name)
 		}
 	}
-	// The most specific objection wins. This directory counts towards a quorum only if it could start as it is.
+	// Report the most specific refusal reason. This directory counts towards a quorum only if a node could start from the
+	// directory without a recovery.
 	usable := !a.Interrupted && a.Excluded == ""
 	switch {
 	case len(removedBy) > 0:
@@ -238,7 +242,8 @@ func (a *Assessment) compare(self string, rec journal.Record, responses []*membe
 		a.RefusalReason = fmt.Sprintf("this directory was already recovered, but the original cluster has a quorum and is serving (%s); %s",
 			strings.Join(original, ", "), abandonRemedy)
 	case a.RefusalReason != "" || len(withData) == 0:
-		// Keep the objection about another formation. Or no responding member has data that a recovery could lose.
+		// There is nothing to add. Either the loop above has already set a refusal reason about another formation, or no
+		// responding member has data that a recovery could lose.
 	case !slices.ContainsFunc(a.Replicas, func(r ReplicaAssessment) bool { return !r.hasQuorum(usable, same) }):
 		// Every group has a quorum.
 		a.RefusalReason = fmt.Sprintf("the cluster needs no recovery, which could lose messages: a quorum of its members has data "+
@@ -250,8 +255,8 @@ func (a *Assessment) compare(self string, rec journal.Record, responses []*membe
 	}
 }
 
-// hasQuorum reports whether the intact replicas of the members that have responded are a quorum, together with this one
-// if usable is set. The replica with the longest log defines the voters.
+// hasQuorum reports whether the intact replicas of the responding members form a quorum. If usable is set, the replica in this
+// directory counts too. The replica with the longest log defines the voters.
 func (r ReplicaAssessment) hasQuorum(usable bool, responses []*membership.NodeStatus) bool {
 	var intact, voters []string
 	var last uint64

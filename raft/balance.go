@@ -13,22 +13,25 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// The balancer spreads leaders over the nodes. Each group has a home: its node in Roster.Leaders, or else
-// placement.DefaultLeader. The groups of an unavailable home go to the voters that lead the fewest. So if all groups have
-// the same voters, the counts differ by at most one.
+// The balancer spreads the groups' leaders over the nodes. Each group has an assigned leader: the node in Roster.Leaders, or else
+// placement.DefaultLeader. If that node is unavailable, the group goes to the voter that leads the fewest groups. So if all
+// groups have the same voters, the nodes' counts differ by at most one. For example, nodes a, b and c each lead two of six
+// groups. If c fails, group 2 goes to a, and group 5 goes to b.
 //
-// Only the leader acts, and only after the preferred replica has been live, caught up and below its disk limit for
-// BalanceStable. A stalled or stranded leader (see membership/stall.go) hands over without that wait, and such a node is
-// never chosen. The same holds for a leader with a full disk. A drained or leaving node, or a replica that differs, hands
-// over at once too, and is chosen only if no other voter can lead.
-// RosterChange.Rebalance suspends the waits and penalties for rebalanceChecks.
-// A leader that is sending a snapshot waits until the follower has caught up, unless it has to hand over.
+// Only the current leader transfers leadership, and normally only after the preferred replica has been live, caught up and below
+// its disk limit for BalanceStable. The exceptions are:
+//   - A leader that is stalled, is isolated (see membership/stall.go) or has a full disk hands over without that wait. Such a
+//     node is never chosen.
+//   - A drained or leaving node, or a replica whose state differs (see compare.go), also hands over at once. Such a node is
+//     chosen only if no other voter can lead.
+//   - RosterChange.Rebalance suspends the waits and penalties for rebalanceChecks checks.
+//   - A leader that is sending a snapshot waits until the follower has caught up, unless the leader must hand over.
 
 // rebalanceChecks is the number of checks for which a request to rebalance lasts.
 const rebalanceChecks = 10
 
-// preferredLeader returns the eligible voter that should lead a group, or false if there is none. groups holds the
-// sorted IDs of all groups. It sorts voters.
+// preferredLeader returns the eligible voter that should lead a group, or false if no voter is eligible. groups holds the sorted
+// IDs of all groups. preferredLeader sorts voters in place.
 func preferredLeader(r Roster, group uint32, groups []uint32, voters []string, eligible map[string]bool) (string, bool) {
 	slices.Sort(voters)
 	if !slices.ContainsFunc(voters, func(v string) bool { return eligible[v] }) {
@@ -38,13 +41,13 @@ func preferredLeader(r Roster, group uint32, groups []uint32, voters []string, e
 	if eligible[assignedLeader(group)] {
 		return assignedLeader(group), true
 	}
-	// Every leader must reach the same assignment without coordination. So count the groups at their homes, and replay
-	// the choices of the displaced groups with lower IDs.
+	// The assigned leader is unavailable. The leaders of all groups must choose substitutes consistently without coordination. So
+	// count the groups assigned to each node, and replay the choices of the displaced groups with lower IDs.
 	leads := map[string]int{}
 	for _, id := range groups {
 		leads[assignedLeader(id)]++
 	}
-	// This leader knows only about its own voters, and assumes that the other nodes are available.
+	// This leader knows the state of only this group's voters, and assumes that all other nodes are available.
 	isUnavailable := func(node string) bool { return slices.Contains(voters, node) && !eligible[node] }
 	leastLoaded := func(nodes []string) string {
 		nodes = slices.DeleteFunc(slices.Clone(nodes), isUnavailable)
@@ -63,13 +66,14 @@ func preferredLeader(r Roster, group uint32, groups []uint32, voters []string, e
 	return leastLoaded(voters), true
 }
 
-// shouldLead reports whether a node may lead the group although other voters could.
+// shouldLead reports whether node may lead the group even when other voters are able to. That rules out, for example, a drained
+// or leaving node, and a replica whose state differs.
 func (g *Group) shouldLead(node string) bool {
 	differs := slices.ContainsFunc(g.reportsOrSurvey(), func(r Report) bool { return r.Node == node && r.Comparison.Differs })
 	return membership.ShouldLead(g.node.roster.current(), g.id, node) && !differs
 }
 
-// preferredNodes returns the nodes that should lead the group, or all of them if there is no such node.
+// preferredNodes filters nodes by shouldLead. If no node passes, it returns all nodes.
 func (g *Group) preferredNodes(nodes []string) []string {
 	preferred := slices.DeleteFunc(slices.Clone(nodes), func(node string) bool { return !g.shouldLead(node) })
 	if len(preferred) == 0 {
@@ -78,8 +82,8 @@ func (g *Group) preferredNodes(nodes []string) []string {
 	return preferred
 }
 
-// PreferredLeader returns the node that the balancer moves the leadership to, or "" if no voter is eligible. It ignores
-// stalls and their penalties. It does not block.
+// PreferredLeader returns the node that the balancer moves the leadership to, or "" if no voter is eligible. The result ignores
+// stalls and stall penalties. PreferredLeader does not block.
 func (g *Group) PreferredLeader() string {
 	var voters, fit []string
 	for _, r := range g.reportsOrSurvey() {
@@ -103,17 +107,17 @@ func (g *Group) PreferredLeader() string {
 type balancer struct {
 	group *Group
 	since map[string]time.Time // when each node became eligible to lead
-	tried time.Time            // the last transfer attempt
+	tried time.Time            // the time of the last transfer attempt
 
 	rebalanced uint64 // the latest Roster.Rebalanced seen
-	urgent     int    // checks left of that request
+	urgent     int    // the number of checks for which that request to rebalance still applies
 }
 
 func newBalancer(g *Group) *balancer {
 	return &balancer{group: g, rebalanced: g.node.roster.current().Rebalanced}
 }
 
-// check transfers leadership if this replica leads and the preferred one is ready.
+// check transfers leadership if this replica is the leader and the preferred replica is ready to take over.
 func (b *balancer) check() {
 	g := b.group
 	self := b.group.node.Name()
@@ -124,7 +128,7 @@ func (b *balancer) check() {
 		b.urgent = rebalanceChecks
 	}
 	inst := g.instance()
-	if inst == nil || inst.raft.State() != hraft.Leader || g.isDamaged() { // a witness hands over by itself
+	if inst == nil || inst.raft.State() != hraft.Leader || g.isDamaged() { // a witness hands over without the balancer
 		b.since = nil
 		return
 	}
@@ -137,26 +141,26 @@ func (b *balancer) check() {
 	}
 	eligible := map[string]bool{}
 	for _, node := range g.preferredNodes(slices.Collect(maps.Keys(b.since))) {
-		eligible[node] = true // including nodes that are not stable yet, to avoid a detour through a third node
+		eligible[node] = true // includes nodes that are not stable yet, to avoid an extra transfer to a third node
 	}
 	stable := g.cfg.BalanceStable
-	// survey leaves this leader out of since if it is stranded, or if its disk is full and another voter is fit.
+	// findFitVoters omits this leader from b.since if the leader is isolated, or if its disk is full and another voter is fit.
 	_, serves := b.since[self]
 	if home := roster.Leaders[g.id]; eligible[self] && home != "" && !slices.Contains(voters, home) {
-		return // the group's home has yet to get its replica, so any transfer would be a detour
+		return // the assigned leader is not a voter yet, so any transfer would have to be repeated later
 	}
 	if eligible[self] && g.sender.Sending() {
 		if b.urgent > 0 {
-			b.urgent = rebalanceChecks // the operator's request takes effect after the copy
+			b.urgent = rebalanceChecks // the request to rebalance takes effect after the snapshot transfer
 		}
 		return // the next leader would only return the leadership; see snapshot_source.go
 	}
 	if !eligible[self] || b.urgent > 0 {
-		// This node should not lead, or the operator has asked to rebalance. Neither waits for a stable successor.
+		// This node should not lead, or the operator has asked to rebalance. In both cases, do not wait for a stable successor.
 		stable = 0
 	} else if g.status.lastHandover().Within(membership.HandoverInterval) || !g.shouldLead(self) {
-		// Leave a group alone after a handover. And a node that should not lead is eligible only if no candidate
-		// should, so there is no point in moving.
+		// Do not move the leader soon after a handover. And if this node is eligible although shouldLead is false, then
+		// shouldLead is false for every candidate, so a transfer would gain nothing.
 		return
 	}
 	to, ok := preferredLeader(roster, g.id, g.node.groupIDs(), voters, eligible)
@@ -164,7 +168,8 @@ func (b *balancer) check() {
 		return
 	}
 	if s := g.node.peers.Get(to).Last; stable > 0 && s != nil && s.SyncTime > g.cfg.StallLimit/2 {
-		// If only that disk is slow, it would slow the group. If all are, an election is a long outage.
+		// The target's disk is slow. If only that disk is slow, the new leader would slow down the group. If all disks are slow,
+		// an election is a long outage.
 		return
 	}
 	b.tried = time.Now()
@@ -186,9 +191,12 @@ func (b *balancer) check() {
 	}
 }
 
-// findFitVoters returns the voters, and those that are fit to lead: not stranded and, unless they lead already, live, intact,
-// caught up and with free disk space. It also updates since, which leaves out followers that have more stalls or lost members
-// than this leader or that stalled recently, and this leader if its disk is full and another voter is fit.
+// findFitVoters returns all voters, and the voters that are fit to lead. A fit voter is not isolated. A fit follower is also
+// live, intact and caught up, and has free disk space.
+//
+// findFitVoters also updates b.since to hold the fit voters, except for:
+//   - a follower that has more stalls or more unreachable members than this leader, or that stalled recently;
+//   - this leader, if its disk is full and another voter is fit.
 func (b *balancer) findFitVoters(inst *instance, stalls membership.StallReports) (voters, fit []string) {
 	minIndex := inst.caughtUpIndex()
 	lost := b.group.reach().Lost
@@ -196,21 +204,21 @@ func (b *balancer) findFitVoters(inst *instance, stalls membership.StallReports)
 	for _, r := range reports {
 		voters = append(voters, r.Node)
 	}
-	// A node's score is the number of senders that have a stall with it, so lower is better.
+	// A node's score is the number of senders (see Group.senders) that have a stall with the node, so lower is better.
 	senders := b.group.senders(voters)
 	own := stalls.Score(b.group.node.Name(), senders, membership.Suspected)
 	last := b.group.status.lastHandover()
 	since := map[string]time.Time{}
 	for _, r := range reports {
 		eligible := r.Self || (r.canTakeOver() && r.LastIndex >= minIndex && r.DiskLevel < storage.SpaceFull)
-		// A stranded node has no router connection to a quorum of the voters.
+		// An isolated node has no router connection to a quorum of the voters.
 		if !eligible || stalls.Isolated(r.Node, voters) {
 			continue
 		}
 		fit = append(fit, r.Node)
 		ack, answers := inst.trans.RecentAck(r.Replica)
 		worse := stalls.Score(r.Node, senders, membership.Suspected) > own || (answers && ack.Reach.Lost > lost)
-		// The penalty applies to the node that last handed this group over because it had stalled as the leader.
+		// The penalty applies to the node that most recently stalled as this group's leader and had to hand over.
 		penalized := b.urgent == 0 && last.Penalizes(r.Node)
 		if r.Self || (!worse && !penalized) {
 			since[r.Node] = cmp.Or(b.since[r.Node], time.Now())

@@ -16,21 +16,25 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// Group time (see package clustertime for the model).
+// This file keeps a group's elapsed time. See package clustertime for the model.
 //
-// Each replica estimates elapsed time as the time of the last applied command plus the monotonic time since. That is
-// a lower bound, and it is too low after a restart, so replicas at the same position adopt the highest estimate among
-// them. Elapsed time therefore survives leader changes and rolling restarts without an idle group writing anything.
+// Each replica estimates elapsed time as the time of the last applied command plus the monotonic time since then. The estimate is
+// a lower bound, and is too low after a restart, so replicas at the same position adopt each other's highest estimate. Elapsed
+// time therefore survives leader changes and rolling restarts, even if an idle group writes nothing.
 //
-// The leader stamps commands with its estimate and compares it with the quorum's wall clock every reportInterval. It
-// corrects small differences in place and replicates larger ones as a new timeline, in a clock entry. While a jump is
-// pending it repeats the entry, so that a restart of all nodes does not restart the wait.
+// The leader stamps commands with its estimate, and compares the estimate with the quorum's wall clock every reportInterval. A
+// difference of up to clustertime.Tolerance (1 s) is drift, and the leader just corrects the estimate. A larger difference is a
+// jump, which the leader replicates as a new timeline in a clock entry. While a jump is pending, the leader repeats the entry, so
+// that a restart of all nodes does not restart the wait.
+//
+// For example, after an outage of three hours, the new leader records a pending jump of three hours. With the default
+// ClockJumpDelay, an idle group then writes a clock entry every 10 s, and the jump takes effect after 5 minutes.
 
 // timelineKey is the state key of the group's timeline, which is stored as JSON.
 var timelineKey = []byte{0, 1}
 
 const (
-	// checkpointsPerDelay is the number of clock entries that an idle group writes while a jump is pending.
+	// checkpointsPerDelay is the number of clock entries that an idle group writes per ClockJumpDelay while a jump is pending.
 	checkpointsPerDelay = 30
 
 	// maxClockRoundTrip is the longest round trip of a status request that still gives a usable clock reading.
@@ -40,11 +44,11 @@ const (
 // elapsedClock is a replica's estimate of the group's elapsed time, in milliseconds.
 type elapsedClock struct {
 	mu      sync.Mutex
-	pos     position  // of the last applied command
-	base    int64     // the estimate at the time since
-	since   time.Time // monotonic
+	pos     position  // the position of the last applied command
+	base    int64     // the estimate at the instant in since
+	since   time.Time // when base was set, on the monotonic clock
 	floor   int64     // the estimate never falls below this
-	leading bool      // this replica stamps commands, so it ignores other estimates
+	leading bool      // this replica stamps commands, and so ignores other replicas' estimates
 }
 
 func (c *elapsedClock) nowLocked() int64 {
@@ -61,8 +65,8 @@ func (c *elapsedClock) report() membership.ElapsedReport {
 	return membership.ElapsedReport{Term: c.pos.term, N: c.pos.n, Time: c.nowLocked()}
 }
 
-// applied rebases the estimate on a command. The estimate may fall: a replica that ran on while the quorum was down
-// has counted time that the group recorded as a jump.
+// applied rebases the estimate on the command at pos. The estimate may decrease, because a replica that kept running while the
+// quorum was down has counted time that the group recorded as a jump.
 func (c *elapsedClock) applied(pos position) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -72,7 +76,7 @@ func (c *elapsedClock) applied(pos position) {
 	}
 }
 
-// adopt takes over another replica's estimate if it is higher and based on the same command.
+// adopt switches to another replica's estimate if that estimate is higher and is based on the same command.
 func (c *elapsedClock) adopt(r membership.ElapsedReport) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -81,8 +85,8 @@ func (c *elapsedClock) adopt(r membership.ElapsedReport) {
 	}
 }
 
-// lead makes this replica the source of elapsed time and returns the time of the last command, which all later
-// commands exceed. A group without commands starts at wall.
+// lead makes this replica the source of elapsed time. It returns the time of the last command; all later commands get a higher
+// time. In a group without commands, elapsed time starts at wall.
 func (c *elapsedClock) lead(wall int64) (last int64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -101,7 +105,7 @@ func (c *elapsedClock) follow() {
 	c.leading = false
 }
 
-// slew corrects drift. A negative correction stops the clock for that long instead of setting it back.
+// slew corrects drift by ms milliseconds. A negative correction stops the clock for that long, so that time never goes back.
 func (c *elapsedClock) slew(ms int64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -113,9 +117,9 @@ func (c *elapsedClock) slew(ms int64) {
 type groupClock struct {
 	group    *Group
 	elapsed  elapsedClock
-	timeline atomic.Pointer[clustertime.Timeline] // as applied
+	timeline atomic.Pointer[clustertime.Timeline] // the timeline of the last applied clock entry
 	writing  atomic.Bool                          // a clock entry is in flight
-	opening  atomic.Bool                          // the current epoch may have downtime to record, and is not announced yet
+	opening  atomic.Bool                          // the epoch is not announced yet, because there may be downtime to record
 
 	mu       sync.Mutex // serializes check
 	epoch    uint64     // the leadership epoch that agreed and watching belong to
@@ -130,7 +134,8 @@ func (g *Group) Now() int64 { return g.clock.elapsed.now() }
 // Timeline returns the clock jumps that this replica has applied.
 func (g *Group) Timeline() *clustertime.Timeline { return g.clock.timeline.Load() }
 
-// beginEpoch starts a leadership epoch. Its first entry records any downtime, before any other command.
+// beginEpoch starts a leadership epoch. If there was downtime, a clock entry records the downtime before any other command of the
+// epoch.
 func (c *groupClock) beginEpoch(term, n uint64) (epoch uint64) {
 	wall, _, ok := c.group.quorumWall()
 	if !ok {
@@ -145,12 +150,13 @@ func (c *groupClock) beginEpoch(term, n uint64) (epoch uint64) {
 	c.mu.Unlock()
 	c.check()
 	if !c.writing.Load() {
-		c.opening.Store(false) // otherwise the end of the write does this
+		c.opening.Store(false) // otherwise opening is cleared when the clock entry completes
 	}
 	return epoch
 }
 
-// check compares the quorum's wall clock with the timeline, if this replica leads.
+// check compares the quorum's wall clock with the timeline, and corrects drift, records a jump or confirms a pending jump. It
+// does nothing unless this replica leads.
 func (c *groupClock) check() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -159,7 +165,7 @@ func (c *groupClock) check() {
 	if c.epoch == 0 || c.epoch != g.proposer.currentEpoch() || c.writing.Load() {
 		return
 	}
-	// This goroutine can be paused while it reads the wall clocks, so it reads elapsed time on both sides.
+	// This goroutine can be paused while reading the wall clocks, so read elapsed time both before and after.
 	before := g.Now()
 	reached, notPassed, ok := g.quorumWall()
 	if !ok {
@@ -167,8 +173,8 @@ func (c *groupClock) check() {
 	}
 	now := g.Now()
 	timeline := g.Timeline()
-	// Clocks that disagree leave a range. Take the value in it that is closest to the time that expiry uses, so that
-	// only a quorum can cause a jump or sustain a forward one.
+	// If the voters' clocks disagree, the quorum's time is a range. Take the value in the range that is closest to the time that
+	// expiry uses, so that only a quorum can cause a jump or sustain a forward jump.
 	skew := min(max(timeline.Skew(reached, now), timeline.ExpirySkew()), timeline.Skew(notPassed, before))
 	// Only the part of the skew that the pending jumps do not explain is new.
 	jump := skew - timeline.PendingSize()
@@ -186,7 +192,8 @@ func (c *groupClock) check() {
 		// A difference within the tolerance is drift, and needs no entry.
 		c.elapsed.slew(jump)
 	}
-	// agreed becomes the After of the next jump. While the clocks disagree, that jump may already have begun.
+	// c.agreed becomes Jump.After of the next jump. Do not advance c.agreed while the clocks disagree, because that jump may
+	// already have begun.
 	if notPassed-reached <= clustertime.Tolerance {
 		c.agreed = now
 	}
@@ -206,8 +213,8 @@ func (c *groupClock) unrecorded() time.Duration {
 	return millis(c.group.Now() - pos.clock)
 }
 
-// write proposes a clock entry and closes done, if not nil, when the proposal ends. If it fails, a later check finds
-// the same difference again. c.mu must be held.
+// write proposes a clock entry. If done is not nil, write closes done when the proposal completes. A failed proposal needs no
+// retry here, because a later check finds the same difference again. c.mu must be held.
 func (c *groupClock) write(timeline *clustertime.Timeline, done chan<- struct{}) {
 	data, _ := json.Marshal(timeline) // integers only: cannot fail
 	finish := func(any, error) {
@@ -230,7 +237,8 @@ func (c *groupClock) checkpoint(ctx context.Context) {
 	done := make(chan struct{})
 	c.mu.Lock()
 	if c.writing.Load() || c.unrecorded() <= millis(clustertime.Tolerance) {
-		// The entry in flight records the time, or so little is unrecorded that the next leader corrects it as drift.
+		// No checkpoint is needed. Either the entry in flight records the time, or the unrecorded time is so short that the next
+		// leader corrects it as drift.
 		close(done)
 	} else {
 		c.write(c.group.Timeline(), done) // refused at once on a follower
@@ -264,9 +272,10 @@ func (g *Group) quorumWall() (reached, notPassed int64, ok bool) {
 	return quorumRange(clocks, voters)
 }
 
-// quorumRange returns the latest time that a quorum of the voters has reached and the earliest time that a quorum has
-// not passed. Both are the median if an odd number of voters have all reported. It sorts clocks, and returns false if
-// they are fewer than a quorum.
+// quorumRange returns the latest time that a quorum of the voters has reached, and the earliest time that a quorum has not
+// passed. Both are the median if an odd number of voters have all reported. With three voters, the clocks 100, 105 and 900 give
+// 105 and 105, and the clocks 100 and 900 alone give 100 and 900. quorumRange sorts clocks, and returns false if there are fewer
+// clocks than a quorum.
 func quorumRange(clocks []int64, voters int) (reached, notPassed int64, ok bool) {
 	quorum := voters/2 + 1
 	if len(clocks) < quorum {
@@ -276,14 +285,15 @@ func quorumRange(clocks []int64, voters int) (reached, notPassed int64, ok bool)
 	return clocks[len(clocks)-quorum], clocks[quorum-1], true
 }
 
-// peerClock estimates a live member's wall clock from its last status. own is this node's. Both are in Unix milliseconds.
+// peerClock estimates a live member's wall clock from the member's last status. own is this node's wall clock. Both times are in
+// Unix milliseconds.
 func (n *Node) peerClock(m Member, own int64) (int64, bool) {
 	p := n.peers.Get(m.Node)
 	if p.Last == nil || p.Last.Self != membership.DirectoryOf(m.Replica) {
 		return 0, false
 	}
-	// The peer read its clock at some point of the round trip, and rounded it down. Take the possible value that is closest
-	// to this node's clock. The middle would turn uneven latency into drift, and delays would end early.
+	// The peer read its clock at some point during the round trip, and rounded down. Of the possible values, take the closest to
+	// this node's clock. Taking the midpoint would turn asymmetric latency into drift, and delays would end early.
 	earliest := p.Last.Clock + time.Since(p.Received).Milliseconds()
 	latest := p.Last.Clock + time.Since(p.Requested).Milliseconds() + 1
 	isUsable := p.Live && p.Received.Sub(p.Requested) <= maxClockRoundTrip
@@ -312,8 +322,9 @@ func (g *Group) awaitClocks(ctx context.Context) {
 	})
 }
 
-// logJump logs a clock jump, given in milliseconds. It lowers the level to debug if another group has just logged the
-// same, and for a small forward jump: elapsed time stands still during an election, so a failover can cause one.
+// logJump logs a clock jump, given in milliseconds. It lowers the level to debug if another group has just logged the same
+// message, or if the jump is forward and under 10 s. An ordinary failover can cause such a small jump, because elapsed time
+// stands still during an election.
 func (g *Group) logJump(level slog.Level, msg string, jump int64, args ...any) {
 	if jump > 0 && millis(jump) < 10*time.Second {
 		level = slog.LevelDebug

@@ -7,9 +7,10 @@ import (
 	"time"
 )
 
-// commitHistory samples the commit index over time, to decide whether a replica is caught up. Reports lag, so under
-// steady load no replica would ever reach the current commit index. A replica counts as caught up if it has reported
-// the entries that were committed a short time ago.
+// commitHistory samples the commit index over time, to decide whether a replica is caught up. Status reports lag, so under steady
+// load no replica would ever appear to reach the current commit index. A replica therefore counts as caught up if it has reported
+// the entries that were committed lag ago. For example, with the default lag of 600 ms and 1,000 entries per second, a replica
+// may be about 600 entries behind.
 type commitHistory struct {
 	lag time.Duration // the allowed lag
 
@@ -22,13 +23,14 @@ type sample struct {
 	commit uint64
 }
 
-// newCommitHistory allows for a report being one interval old on arrival, and aging by another before the next.
+// newCommitHistory returns an empty history. The lag allows for a report that is one reportInterval old on arrival, and ages by
+// another interval before the next report arrives.
 func newCommitHistory(cfg *Config) commitHistory {
 	return commitHistory{lag: max(cfg.HeartbeatTimeout, 3*reportInterval)}
 }
 
-// MinIndex samples the current commit index, and returns the index that a caught-up replica must have. Until the
-// history is long enough, that is commit itself.
+// minIndex samples the current commit index, and returns the index that a caught-up replica must have reached. Until the history
+// spans p.lag, the result is commit itself.
 func (p *commitHistory) minIndex(now time.Time, commit uint64) uint64 {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -36,7 +38,7 @@ func (p *commitHistory) minIndex(now time.Time, commit uint64) uint64 {
 	if n := len(p.samples); n == 0 || now.Sub(p.samples[n-1].at) >= p.lag/8 {
 		p.samples = append(p.samples, sample{now, commit})
 	}
-	// Keep the newest sample that is at least lag old, and all later ones.
+	// Keep the newest sample that is at least p.lag old, and all later samples.
 	old := 0
 	for old+1 < len(p.samples) && now.Sub(p.samples[old+1].at) >= p.lag {
 		old++
@@ -53,16 +55,18 @@ func (inst *instance) caughtUpIndex() uint64 {
 	return inst.commits.minIndex(time.Now(), inst.raft.CommitIndex())
 }
 
-// catchUpState is how far a replica has caught up with its leader. Its fields are atomic and independent of each other.
+// catchUpState records how far a replica has caught up with the leader. The fields are atomic and independent of each other.
 type catchUpState struct {
 	reached        atomic.Bool   // see Group.CaughtUp
 	promotionIndex atomic.Uint64 // the latest result of instance.caughtUpIndex; written by instance.manageMembers
 }
 
-// CaughtUp reports whether this replica can stand in for any other, so that a rolling restart or replacement may proceed
-// to the next node (G12). That requires an intact, running replica that has been a voter (see isKnownVoter) at its
-// leader's commit index since it was opened or last fell behind. A replica falls behind when it refuses entries for
-// lack of disk space, needs a snapshot, or is reseeded. A lag that the leader's log can close does not count.
+// CaughtUp reports whether this replica can stand in for any other, so that a rolling restart or replacement may proceed to the
+// next node (G12). The replica must be intact and running. It must also have reached the leader's commit index as a voter (see
+// isKnownVoter) at some point since it was opened or last fell behind.
+//
+// A replica falls behind when it refuses entries for lack of disk space, needs a snapshot, or is reseeded. Ordinary lag, which
+// the leader can make up from the log, does not count as falling behind.
 func (g *Group) CaughtUp() bool {
 	if g.Err() != nil || g.isDamaged() {
 		return false
@@ -74,7 +78,7 @@ func (g *Group) CaughtUp() bool {
 	if inst == nil || !g.isKnownVoter() {
 		return false
 	}
-	// Only the leader of the current term counts. A deposed one may report a commit index that is too low.
+	// Only the leader of the current term counts. A deposed leader may report a commit index that is too low.
 	reached := g.Leadership().Leader
 	for _, gs := range g.peerReplicas() {
 		if gs.Leader && gs.Term == inst.raft.CurrentTerm() && inst.raft.CommitIndex() >= gs.Commit {
@@ -87,16 +91,18 @@ func (g *Group) CaughtUp() bool {
 	return reached
 }
 
-// isKnownVoter reports whether this replica is a voter in the committed configuration, and in the latest one of every
-// live voter. A promotion can commit without one of the voters, which until it has the entry neither asks for this
-// replica's vote nor grants its own. The replica's predecessor has been removed before; see NextStep.
+// isKnownVoter reports whether this replica is a voter in the committed configuration, and in the latest configuration of every
+// live voter. The second condition matters because a promotion can commit before some voter has the entry. Until the entry
+// arrives, that voter neither asks this replica for a vote nor votes for this replica. The node's previous replica cannot help in
+// an election either, because the leader removed it before the promotion; see membership.GroupView.NextStep.
 func (g *Group) isKnownVoter() bool {
 	self := g.Replica()
 	_, _, committed := g.fsm.current()
 	usesPlacement := g.node.roster.current().Placement != nil
 	for _, gs := range g.peerReplicas() {
 		if usesPlacement && !gs.CaughtUp {
-			// That voter may be behind for lack of disk space, which only further moves can cure. Its own node is not ready.
+			// Do not wait for this peer, which may be behind for lack of disk space. Only further moves of replicas can fix that.
+			// Until then, the peer's own node reports that it is not ready.
 			continue
 		}
 		if committed.hasVoter(gs.Replica) && len(gs.Voters) > 0 && !slices.Contains(gs.Voters, self) {

@@ -13,42 +13,46 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Checksums cannot show that a replica has applied something else than the others. So the replicas are compared, in rounds:
+// Checksums cannot reveal that a replica has computed a different state than the other replicas. So the replicas compare hashes
+// of their states, in rounds:
 //
 //  1. The leader proposes a comparison without hashes.
-//  2. Each replica that applies it hashes its state at that entry, in the background, and puts the hash in its status.
-//  3. The leader proposes the comparison again, with the hashes and the verdict. It adds a late hash in the same way.
+//  2. Each replica that applies the comparison hashes its state as of that entry, in the background, and reports the hash in its
+//     status.
+//  3. The leader proposes the comparison again, with the hashes and the verdict, which lists the replicas that differ. The leader
+//     repeats this step if a hash arrives late.
 //
-// A replica has no hash if it has restarted since, has skipped the entry with a snapshot, or was interrupted. That is no
-// mismatch: the leader starts another round.
+// A replica has no hash if it has restarted since the entry, has skipped the entry by installing a snapshot, or was interrupted
+// while hashing. A missing hash is not a mismatch: the leader starts another round.
 //
-// The verdict is replicated state, so it outlasts restarts. It names replicas by their IDs, so a new copy is not affected.
-// A replica that differs avoids leading, but votes and keeps its data. Reseeding it like a damaged one would let two nodes
-// with a new bug erase the only correct copy.
+// The verdict is replicated state, and so survives restarts. The verdict names replicas by ID, so a new copy on the same node is
+// not affected. A replica that differs avoids leading, but still votes and keeps its data. Reseeding such a replica, as after
+// damage, would let two nodes with a new bug erase the only correct copy.
 
 // comparisonKey is the state key of the latest comparison, which is stored as JSON.
 var comparisonKey = []byte{0, 3}
 
 const (
 	compareCheckInterval = time.Second
-	// hashStartTimeout is how long a verdict waits for a live replica to begin hashing. A round is also not repeated
-	// sooner, unless the operator asks for that.
+	// hashStartTimeout is how long the leader delays a verdict for a live replica that has not begun hashing. It is also the
+	// minimum time before a round is repeated, unless the operator requests a round.
 	hashStartTimeout = 10 * time.Second
 )
 
 // comparison is the replicated record of a round. It is immutable.
 type comparison struct {
-	Round   int64             // the elapsed time at which it began; 0 before the first round
-	Request uint64            `json:",omitempty"` // the Roster.Compare that it answers
+	Round   int64             // the elapsed time at which the round began; 0 before the first round
+	Request uint64            `json:",omitempty"` // the value of Roster.Compare that the round answers
 	Hashes  map[string]string `json:",omitempty"` // by replica; empty until the verdict
 
-	// The latest verdict. A new round keeps that of the previous one until it has its own.
+	// The latest verdict. A new round carries over the previous verdict until the leader reaches a new verdict.
 	Finished int64    `json:",omitempty"` // in Unix milliseconds
-	Differs  []string `json:",omitempty"` // replicas, sorted
+	Differs  []string `json:",omitempty"` // the IDs of the replicas that differ, sorted
 }
 
-// minorityReplicas returns the replicas whose hash lacks a majority. Those that differed before have half a vote, so that they do not
-// discredit a correct replica while the third is down. If they have no hash, they still count as different.
+// minorityReplicas returns the replicas whose hash lacks a majority. A replica in differedBefore has only half a vote, so that a
+// correct replica is not marked as different while the third replica is down: the correct hash wins by 1 to 0.5, where equal
+// votes would tie and mark both replicas. A replica in differedBefore that has no hash still counts as different.
 func minorityReplicas(hashes map[string]string, differedBefore []string) (differs []string) {
 	votes, total := map[string]int{}, 0
 	for replica, hash := range hashes {
@@ -73,17 +77,17 @@ func minorityReplicas(hashes map[string]string, differedBefore []string) (differ
 	return differs
 }
 
-// comparer does a replica's part in the comparisons, and runs them while the replica leads.
+// comparer hashes this replica's state for comparisons, and runs the rounds while the replica leads.
 type comparer struct {
 	group   *Group
 	writing atomic.Bool // a comparison has been proposed, and is not applied yet
 
 	mu      sync.Mutex
-	latest  comparison // as applied
-	hashing *hashJob   // of latest.Round, or nil
+	latest  comparison // the last comparison applied
+	hashing *hashJob   // the job for latest.Round, or nil
 }
 
-// hashJob hashes the state for one round. comparer.mu guards its fields.
+// hashJob hashes the state for one round. comparer.mu guards the fields.
 type hashJob struct {
 	cancel  context.CancelFunc
 	running bool
@@ -91,7 +95,7 @@ type hashJob struct {
 	hash    string
 }
 
-// set makes an encoded comparison the latest one.
+// set decodes a comparison into c.latest, and cancels the hashing for any other round.
 func (c *comparer) set(data []byte) error {
 	var next comparison
 	if err := json.Unmarshal(data, &next); err != nil {
@@ -107,8 +111,8 @@ func (c *comparer) set(data []byte) error {
 	return nil
 }
 
-// applied begins to hash the state if the comparison that was just committed to it starts a round. It must be called before
-// the next entry is applied.
+// applied is called after a comparison has been written to the state, and before the next entry is applied. If the comparison
+// starts a round, applied begins to hash the state.
 func (c *comparer) applied() {
 	g := c.group
 	c.mu.Lock()
@@ -147,7 +151,7 @@ func (c *comparer) hash(ctx context.Context, job *hashJob, export *storage.Expor
 	job.running = false
 }
 
-// status returns this replica's part in the latest round.
+// status returns this replica's progress and result in the latest round.
 func (c *comparer) status() ComparisonStatus {
 	self := c.group.Replica()
 	c.mu.Lock()
@@ -180,22 +184,22 @@ func (c *comparer) check() {
 
 	request := g.node.roster.current().Compare
 	hasSchedule := g.cfg.CompareInterval > 0
-	// Like the scrub, a round also follows each start: the files may have changed while the node was down.
+	// Like the scrub, a round also runs after each start of a node, because the files may have changed while the node was down.
 	followsStart := seen.restarted && hasSchedule
 	needsRepeat := (seen.interrupted || followsStart) && age >= hashStartTimeout
 	isScheduled := hasSchedule && age >= g.cfg.CompareInterval
-	// A round keeps obsolete files, and a full disk would interrupt it again and again.
+	// Hashing pins obsolete files, so a full disk would interrupt every round.
 	isDue := (needsRepeat || isScheduled) && !seen.fullDisk
 	isRequested := request > latest.Request
 	hasNewHashes := !maps.Equal(seen.hashes, latest.Hashes)
 	switch {
 	case seen.hashing || (seen.awaitsHash && age < hashStartTimeout):
-		// With only two of three hashes, a mismatch would also blame the correct replica.
+		// Wait for the missing hash. With only two of three hashes, a mismatch would also mark the correct replica as different.
 	case hasNewHashes && len(seen.hashes) > 1:
-		// One hash alone proves nothing.
+		// A verdict needs at least two hashes.
 		c.propose(epoch, c.withVerdict(latest, seen.hashes, reports))
 	case (isRequested || isDue) && seen.live > 1:
-		// A replica that is alone has nothing to be compared with.
+		// Start a round, but only if there are at least two live replicas to compare.
 		c.propose(epoch, comparison{Round: g.Now(), Request: request, Finished: latest.Finished, Differs: latest.Differs})
 	}
 }
@@ -203,8 +207,8 @@ func (c *comparer) check() {
 // roundSurvey is what the live replicas report about a round.
 type roundSurvey struct {
 	live        int
-	hashes      map[string]string // including those that are recorded
-	fullDisk    bool              // some replica has one
+	hashes      map[string]string // by replica, including the hashes already in the round's record
+	fullDisk    bool              // some replica's disk is full
 	hashing     bool              // some replica is hashing
 	awaitsHash  bool              // some replica has not reported a hash
 	interrupted bool              // some replica has passed the round's entry without getting a hash
@@ -231,7 +235,7 @@ func surveyRound(round comparison, reports []Report) roundSurvey {
 		case status.Judged:
 			s.restarted = true
 		default:
-			s.awaitsHash = true // it may be about to begin
+			s.awaitsHash = true // the replica may be about to begin hashing
 			s.interrupted = true
 		}
 	}

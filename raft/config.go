@@ -21,42 +21,45 @@ const (
 	maxProposals   = 1024                   // commands per group, queued or in flight
 )
 
-// Config configures a Node. Store and Fatal are required, and so is Listener if there are peers. Other zero fields take
-// their defaults.
+// Config configures a Node. Store and Fatal are required, and so is Listener if there are peers. Any other field that is zero
+// takes its default.
 type Config struct {
-	// Store is the open data directory, whose identity names the node and its cluster. The caller closes it after the
+	// Store is the open data directory, whose identity names the node and the cluster. The caller closes Store after closing the
 	// Node.
 	Store *storage.Store
 
-	// Peers lists the nodes that form a new cluster, and must then be the same on all of them. It may omit this node.
-	// Without other nodes, a single-node cluster forms: at once, or with a Listener after a few seconds in which no
-	// member of an existing cluster has called. Afterwards the Roster decides who is a member, and Peers
-	// only gives addresses (see Node.Roster) and further nodes to ask for a newer Roster.
+	// Peers lists the nodes that form a new cluster, and during formation must be the same on all these nodes. Peers may omit
+	// this node. If no other node is listed, a single-node cluster forms. That happens at once without a Listener, and otherwise
+	// after a few seconds in which no member of an existing cluster has polled this node.
+	//
+	// After formation the Roster decides who is a member. Peers then only provides addresses (see Node.Roster), and further nodes
+	// to ask for a newer Roster.
 	Peers []Peer
-	// Replicas is the number of members that store each group other than group 0: 3, 5, or 0 for all members. It applies
-	// to a new or restored cluster, and must be the same on all founders. Afterwards RosterChange.Replicas changes it.
+	// Replicas is the number of members that store each group other than group 0: 3, 5, or 0 for all members. The setting applies
+	// to a new or restored cluster, and must be the same on all founders. To change the number later, use RosterChange.Replicas.
 	Replicas int
-	// Shards is the highest ID of the groups that this node opens, or 0 if it is not known in advance. The node does not
-	// form or join a cluster with nodes that have another number.
+	// Shards is the highest ID of the groups that this node opens, or 0 if not known in advance. The node does not form or join a
+	// cluster with nodes that have a different value.
 	Shards uint32
-	// Zone names the nodes that may fail together with this one, or is "". The replicas of a group go to distinct zones.
+	// Zone names this node's failure domain (the nodes that may fail together), or is "". The replicas of a group are placed in
+	// distinct zones.
 	Zone string
 
-	// Listener accepts connections from other nodes. It may be a TLS listener. Node.Close closes it.
+	// Listener accepts connections from other nodes, and may be a TLS listener. Node.Close closes Listener.
 	Listener net.Listener
-	// VerifyName, if not nil, returns an error unless the peer of an accepted connection may use the node name that it
-	// claims. Without it, a removed node could pose as a member. See also ErrUnlisted.
+	// VerifyName, if not nil, returns an error unless the peer of an accepted connection is entitled to the node name that the
+	// peer claims. Without VerifyName, a removed node could pose as a member. See also ErrUnlisted.
 	VerifyName func(c net.Conn, node string) error
-	// Admit, if not nil, is called with each accepted connection of a member whose preamble is valid. Listener should
-	// bound the number of the other connections.
+	// Admit, if not nil, is called for each accepted connection that comes from a member and has a valid preamble. Listener
+	// should limit the number of connections that have not been admitted.
 	Admit func(net.Conn)
-	// Authenticated means that Listener and Admit verify the names of nodes. A recovered cluster can then fence this
-	// node even if this node cannot connect to it.
+	// Authenticated means that Listener and Admit verify the names of nodes. A recovered cluster can then fence this node even if
+	// this node cannot connect to that cluster.
 	Authenticated bool
 	// Dial connects to the node with the given Name and Address, which need not be a member. The default uses TCP.
 	Dial func(ctx context.Context, to Peer) (net.Conn, error)
 
-	// Clock returns this node's wall-clock time. The default is time.Now. Timeouts do not use it.
+	// Clock returns this node's wall-clock time. The default is time.Now. Timeouts do not use Clock.
 	Clock func() time.Time
 	// ClockJumpDelay is how long a jump of the quorum's wall clock must last to take effect. Default: 5 minutes.
 	ClockJumpDelay time.Duration
@@ -64,8 +67,8 @@ type Config struct {
 	Logger     *slog.Logger          // default: no logging
 	Registerer prometheus.Registerer // default: no metrics
 
-	// Fatal must end the process. It is called when the disk hangs for longer than HangLimit or its contents are
-	// inconsistent. It must not call the Node. If it returns, the calling goroutine blocks forever.
+	// Fatal must end the process. It is called when the disk hangs for longer than HangLimit, or when the data on disk is
+	// inconsistent. Fatal must not call the Node. If Fatal returns, the calling goroutine blocks forever.
 	Fatal func(msg string, err error)
 
 	HeartbeatTimeout time.Duration // also the election and leader lease timeout; default 600 ms
@@ -80,17 +83,25 @@ type Config struct {
 	TrailingMin   uint64 // minimum entries retained before a snapshot; default 64
 	TrailingMax   uint64 // maximum entries retained before a snapshot; default 8192
 
-	TransferRate int64         // bytes per second by which a snapshot transfer outpaces the log; default 64 MiB
-	TransferIdle time.Duration // idle timeout of a snapshot transfer, which is then resumed; default 10 s
+	// TransferRate limits a snapshot transfer to this many bytes per second above the rate at which the log grows. The default is
+	// 64 MiB.
+	TransferRate int64
+	// TransferIdle is the idle timeout after which a snapshot transfer resumes on a new stream. The default is 10 s.
+	TransferIdle time.Duration
 
-	// Slow disks extend these limits, RPCTimeout and the election timeout; see slow_disks.go.
-	StallLimit time.Duration // a slower log write or Apply disconnects the replica; default 1 s
-	HangLimit  time.Duration // one without progress for longer is fatal, unless it waits for disk space; default 10 s
+	// StallLimit is how long a log write or Apply may take before the watchdog disconnects the replica. The default is 1 s. When
+	// disks are slow, StallLimit, HangLimit, RPCTimeout and the election timeout are all extended; see slow_disks.go.
+	StallLimit time.Duration
+	// HangLimit is how long a log write or Apply may make no progress before Fatal is called, unless the operation is waiting for
+	// disk space. The default is 10 s.
+	HangLimit time.Duration
 
-	// CompareInterval is how often the replicas' states are compared. With zero, only RosterChange.Compare does it.
+	// CompareInterval is how often the replicas' states are compared. If zero, only RosterChange.Compare starts a comparison.
 	CompareInterval time.Duration
 
-	NoBalance       bool          // leaders stay where elections put them, even if stalled, except to resume a snapshot
+	// NoBalance disables the balancer, so an elected leader stays in place even if it is stalled. A leader still hands over for
+	// other reasons, for example when it closes, or so that a snapshot transfer can resume.
+	NoBalance       bool
 	BalanceInterval time.Duration // how often the balancer runs; default 1 s
 	BalanceStable   time.Duration // how long a replica must be live and caught up to be made leader; default 10 s
 
@@ -136,7 +147,7 @@ func (c *Config) heartbeatInterval() time.Duration { return c.HeartbeatTimeout /
 
 func setDefault[T comparable](v *T, d T) { *v = cmp.Or(*v, d) }
 
-// Validate returns an error that names every invalid field. Open calls it.
+// Validate returns an error that names every invalid field. Open calls Validate.
 func (c Config) Validate() error {
 	c = c.withDefaults()
 	var errs []error

@@ -16,14 +16,16 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// Every reportInterval each node exchanges status with each peer (see peerset.Set), on a control stream that it dials.
-// While neither node's status changes, the interval is idleReportInterval. A message is a 32-bit length followed by
-// JSON; unknown fields are ignored. Only responses count, because they come from the peer's address, which two
-// directories with the same node name cannot share. An authenticated request from another formation is an exception;
-// see lineage.contacted.
+// Every reportInterval, each node polls each peer (see peerset.Set): the node sends its own status on a control stream that it
+// has dialed, and the peer responds with the peer's status. While neither status changes, the interval is idleReportInterval. A
+// message is a 32-bit length followed by JSON, and unknown fields are ignored.
 //
-// A node that is not a member gets a brief response, from which it learns that it has not been added yet or was removed.
-// Its request is otherwise only checked for a stranger; see unlisted_caller.go.
+// A node trusts only the status in a response, not the status in a request. Two data directories can claim the same node name,
+// but a response comes from the peer's address, which two directories cannot share. The exception is an authenticated request
+// from another formation; see lineage.contacted.
+//
+// A requester that is not a member gets a brief response, which shows that the requester has not been added yet or was removed.
+// The request itself is only checked for an unlisted caller; see unlisted_caller.go.
 
 // idleReportInterval returns how often two idle nodes exchange status. It is at most half of liveTimeout.
 func (c *Config) idleReportInterval() time.Duration {
@@ -33,7 +35,8 @@ func (c *Config) idleReportInterval() time.Duration {
 // liveTimeout returns how long a peer counts as live after its last response.
 func (c *Config) liveTimeout() time.Duration { return max(5*reportInterval, 2*c.HeartbeatTimeout) }
 
-// Unreachable returns a sorted line for each member whose last poll has failed, with its name, its address and the error.
+// Unreachable returns a line for each member whose last poll has failed, with the member's name and address and the error. The
+// lines are sorted.
 func (n *Node) Unreachable() (lines []string) {
 	for _, p := range n.peers.Members() {
 		if p.Err != "" {
@@ -43,8 +46,8 @@ func (n *Node) Unreachable() (lines []string) {
 	return lines
 }
 
-// Refusals returns a line, by name, for each member that responds but cannot take part, with the reason. Examples are a
-// wrong cluster ID, a certificate from another CA, and an old copy of the data directory.
+// Refusals returns a line with the reason for each member that responds but cannot take part, keyed by the member's name.
+// Examples are a wrong cluster ID, a certificate from another CA, and an old copy of the data directory.
 func (n *Node) Refusals() map[string]string {
 	lines := map[string]string{}
 	for _, p := range n.peers.Members() {
@@ -59,11 +62,12 @@ func (n *Node) Refusals() map[string]string {
 type poller struct {
 	*peerset.Peer
 
-	// What the log says about the current outage.
+	// Whether the current outage, and a refusal during that outage, have been logged.
 	loggedOutage, loggedRefusal bool
 }
 
-// poll exchanges status with a peer until it leaves the set or the node closes, and reconnects with backoff.
+// poll exchanges status with a peer until the peer leaves the peer set or this node closes. After an error, poll reconnects with
+// backoff.
 func (n *Node) poll(target *peerset.Peer) {
 	p := &poller{Peer: target}
 	backoff := reportInterval
@@ -121,7 +125,8 @@ func (n *Node) dialControl(ctx context.Context, to Peer) (net.Conn, error) {
 	defer cancel()
 	p := stream.Preamble{Kind: stream.KindControl, From: n.self, To: to.Name}
 	if n.excluded.Err() == nil {
-		// An excluded node names no formation, so that the handshake does not make it a stranger.
+		// An excluded node sends no formation, so that the peer does not treat this node as an unlisted caller during the
+		// handshake.
 		p.Formation = n.record().Membership.Formation
 	}
 	return n.dialAddress(ctx, to, p)
@@ -174,7 +179,8 @@ func (n *Node) respond(request *membership.NodeStatus) *membership.NodeStatus {
 	s.Address = self.Address
 	s.Router = self.Router
 	roster := n.record().Roster
-	// Versions of different formations are not comparable, and lineage.meet needs the Roster of the other one.
+	// Send the Roster if the requester's version is older, or if the requester belongs to another formation. Versions of
+	// different formations are not comparable, and lineage.handlePeerStatus needs the other formation's Roster.
 	if request.RosterVersion < roster.Version || request.Membership.Formation != s.Membership.Formation {
 		s.Roster = &roster
 	}
@@ -189,12 +195,12 @@ func (n *Node) respond(request *membership.NodeStatus) *membership.NodeStatus {
 		s.Links = nil
 		s.GroupIDs = n.groupIDs()
 		if request.Membership.Member() && !request.Excluded {
-			// The requester belongs to a cluster, but this node does not list it. If that proves this directory to be
-			// an old copy, notice stops all replicas.
+			// The requester is an unlisted caller: a member of a cluster, but not in this node's Roster. If the call proves that
+			// this directory is an old copy, handleCall stops all replicas.
 			s.Refused = n.unlistedCallers.handleCall(request.Self, request.Membership.Formation)
 		}
 	} else if request.Probe {
-		// A probe has no incarnation to verify, and must have no effect on this node.
+		// A probe from Assess has no incarnation to verify, and must have no effect on this node.
 		return s
 	} else if err := n.verifyIncarnation(request.Self, request.Incarnation, request); err != nil {
 		s.Refused = err.Error()
@@ -207,7 +213,8 @@ func (n *Node) respond(request *membership.NodeStatus) *membership.NodeStatus {
 	return s
 }
 
-// pollIfChanged polls the sender of a request at once if the request shows a change, since only responses count.
+// pollIfChanged polls the sender of a request at once if the request shows a change. The poll is needed because this node trusts
+// only responses.
 func (n *Node) pollIfChanged(s *membership.NodeStatus) {
 	last := n.peers.Get(membership.NodeOf(s.Self)).Last
 	if last == nil || hasChanged(last, s) {
@@ -240,25 +247,25 @@ func (n *Node) status() *membership.NodeStatus {
 	return s
 }
 
-// handleStatus validates and records a peer's response to a request sent at requested.
+// handleStatus validates and records a peer's response. requested is the time at which the request was sent.
 func (n *Node) handleStatus(p *poller, s *membership.NodeStatus, requested time.Time) error {
 	if membership.NodeOf(s.Self) != p.Name {
 		return fmt.Errorf("found node %s at the address of %s", membership.NodeOf(s.Self), p.Name)
 	}
-	// If the peer belongs to another formation, meet may exclude this node or move it to that formation.
+	// If the peer belongs to another formation, handlePeerStatus may exclude this node or move this node to that formation.
 	if err := (lineage{n}).handlePeerStatus(s); err != nil {
 		return err
 	}
-	// Adopt the Roster before the checks below. It is all that a contact contributes, and it is how this node learns of
-	// its own removal.
+	// Adopt the Roster before the checks below can return. The Roster is all that this node takes from a peer that is not a
+	// member, and is also how this node learns of its own removal.
 	if s.Roster != nil {
 		if err := n.roster.adopt(s.Membership.Formation, *s.Roster); err != nil {
 			return err
 		}
 	}
 	if !p.Member || p.Ctx.Err() != nil {
-		// The peer is only a contact, which Config.Peers names and the Roster does not. Or it has left the set, perhaps
-		// through the Roster that was just adopted.
+		// Either the peer is only a contact (listed in Config.Peers but not in the Roster), or the peer has left the peer set,
+		// perhaps because of the Roster that was just adopted.
 		return nil
 	}
 	if s.Refused == membership.ErrRolledBack.Error() {
@@ -296,15 +303,16 @@ func (n *Node) handlePeerError(p *poller, err error) {
 	}
 	n.persistObservations(p.Peer)
 	r, refused := errors.AsType[*stream.Refusal](err)
-	// refused means that the peer has rejected this node. unfit means that this node rejects the peer's directory, or that
-	// their TLS settings disagree.
+	// refused means that the peer has rejected this node. unfit means that this node rejects the peer's directory, or that the
+	// two nodes' TLS settings disagree.
 	unfit := errors.Is(err, errOtherFormation) || errors.Is(err, membership.ErrRolledBack) || isTLSMismatch(err)
 	isStarting := refused && r.Text == membership.ErrUnverified.Error() // normal while this node opens its groups
 	n.peers.RecordError(p.Peer, err, (refused || unfit) && !isStarting)
 	if !p.Member || isStarting {
 		return
 	}
-	// Error texts contain ephemeral ports, so log only the first error of an outage, and the first of a series of refusals.
+	// Log only the first error of an outage, and the first of a series of refusals. Comparing error texts would not detect
+	// repeats, because the texts contain ephemeral ports.
 	first := !p.loggedOutage || ((refused || unfit) && !p.loggedRefusal)
 	p.loggedOutage = true
 	p.loggedRefusal = refused || unfit
@@ -330,8 +338,8 @@ func isTLSMismatch(err error) bool {
 	return isUntrusted || isPlain || isAlert
 }
 
-// stopRolledBack stops all replicas after a peer has reported that this data directory was rolled back. They must not
-// vote.
+// stopRolledBack stops all replicas after a peer has reported that this data directory was rolled back to an older copy. The
+// replicas of such a directory must not vote.
 func (n *Node) stopRolledBack() {
 	n.setProblem(membership.ErrRolledBack.Error())
 	n.mu.Lock()
@@ -421,8 +429,8 @@ func (n *Node) route(p stream.Preamble) (func(net.Conn), stream.Response) {
 	if cluster := n.cfg.Store.Identity().Cluster; p.Cluster != cluster {
 		return nil, stream.Refuse(stream.StatusWrongCluster, fmt.Sprintf("this node belongs to cluster %q", cluster))
 	}
-	// Nodes that are not members yet, or that belong to another formation, need a status too. So only the streams of a
-	// group must pass the checks further down.
+	// Nodes that are not members yet, or that belong to another formation, also need this node's status. So control streams skip
+	// the checks below, which apply only to the streams of a group.
 	if p.Kind == stream.KindControl {
 		if p.To != n.Name() {
 			return nil, stream.Refuse(stream.StatusRefused, fmt.Sprintf("this node is %q", n.Name()))
@@ -433,7 +441,7 @@ func (n *Node) route(p stream.Preamble) (func(net.Conn), stream.Response) {
 	if from == nil {
 		return nil, stream.Refuse(stream.StatusRefused, fmt.Sprintf("%q is not in this node's member list", membership.NodeOf(p.From)))
 	}
-	// A peer that has restarted is refused until its status has shown that its directory was not rolled back.
+	// A restarted peer is refused until its status has shown that the data directory was not rolled back.
 	if err := n.verifyIncarnation(membership.DirectoryOf(p.From), p.Incarnation, nil); err != nil {
 		return nil, stream.Refuse(stream.StatusRefused, err.Error())
 	}

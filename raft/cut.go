@@ -13,30 +13,31 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/stream"
 )
 
-// A consistent cut is the state of all groups at one instant, as a power loss of the whole cluster would leave it.
-// Exporting each group on its own is not enough: a message that moves from group A to group B is in neither export if
-// B's is taken before the move and A's after it.
+// A consistent cut is the state of all groups at one instant, as after a power loss of the whole cluster. Exporting each group
+// independently is not enough: a message that moves from group A to group B is in neither export if B is exported before the move
+// and A after the move. So Node.Cut pauses all leaders together:
 //
-//  1. The caller connects to each group's leader. Nothing is held until all have answered the handshake.
-//  2. Each leader holds back new commands, waits for those in flight, and returns the position of the last one.
-//  3. One replica of each group is armed to start an export at that position. It is the caller's own if that is a
-//     current voter, and otherwise the leader's.
-//  4. Each leader resumes, and then confirms that its hold did not expire and that a quorum still follows it in the same
-//     epoch. So at step 3 each position was its group's last committed command.
-//  5. The replicas reach the positions. A lagging one delays only this step, during which no leader is held.
+//  1. The caller connects to each group's leader. No leader pauses until all have answered the handshake.
+//  2. Each leader begins a hold: the leader pauses new commands, waits for the commands in flight, and returns the position of
+//     the last command.
+//  3. One replica of each group is armed, which means that the replica starts an export on reaching that position. The caller's
+//     own replica is armed if it is a current voter, and otherwise the leader's replica.
+//  4. Each leader resumes, and then confirms that the hold did not expire and that a quorum still follows the leader in the same
+//     epoch. This proves that at step 3 every position was the group's last committed command.
+//  5. The armed replicas reach the positions. A lagging replica delays only this step, during which no leader is paused.
 //
-// A failure in any step discards the attempt. A leader also resumes when the stream breaks, and after maxHold.
+// A failure in any step discards the attempt. A leader also resumes when the stream breaks, and after maxHold (1 s).
 //
-// Exporting every group at its leader would be simpler. But a long backup would then fail whenever any member restarts,
-// even if the caller stores everything.
+// Exporting every group from the leader would be simpler. But a long backup would then fail whenever any member restarts, even if
+// the caller stores every group.
 
 const (
-	// maxHold bounds how long one attempt delays a group's commands. It is far below the limit for a stalled leader.
-	// Both grow by the allowance for slow disks.
+	// maxHold bounds how long one attempt delays a group's commands. The value is far below the timeout for a stalled leader.
+	// Both grow by Group.DiskAllowance when disks are slow.
 	maxHold = time.Second
 	// cutRetryInterval is the shortest wait between two attempts.
 	cutRetryInterval = 100 * time.Millisecond
-	// maxCutDials bounds the handshakes in progress, of which a peer admits only a few.
+	// maxCutDials limits the concurrent handshakes, because a peer admits only a few at a time.
 	maxCutDials = 4
 )
 
@@ -46,11 +47,11 @@ var (
 	errCutPassed   = errors.New("this replica has passed the leader's position")
 )
 
-// Cut returns exports of all groups, by ID, that contain exactly the commands that were committed at one instant during
-// the call. That includes the groups which this node does not store. The caller must close them.
+// Cut returns exports of all groups, by group ID, including the groups that this node does not store. The exports contain exactly
+// the commands that were committed at one instant during the call. The caller must close the exports.
 //
-// It needs a leader and a quorum in every group, and delays their commands by about two round trips. It retries until
-// ctx ends, and then returns an error that wraps ErrTimeout and describes the last failure.
+// Cut needs a leader and a quorum in every group, and delays the groups' commands by about two round trips. It retries until ctx
+// ends, and then returns an error that wraps ErrTimeout and describes the last failure.
 func (n *Node) Cut(ctx context.Context) (map[uint32]Export, error) {
 	var last error
 	for {
@@ -59,7 +60,7 @@ func (n *Node) Cut(ctx context.Context) (map[uint32]Export, error) {
 		if err == nil {
 			return exports, nil
 		}
-		// An attempt that ctx has interrupted says less about the cause than the one before it.
+		// If ctx has interrupted this attempt, the previous attempt's error says more about the cause.
 		if last == nil || ctx.Err() == nil {
 			last = err
 		}
@@ -69,21 +70,22 @@ func (n *Node) Cut(ctx context.Context) (map[uint32]Export, error) {
 			return nil, fmt.Errorf("%w: %w", ErrTimeout, last)
 		case <-n.ctx.Done():
 			return nil, ErrClosed
-		// Failing attempts hold the leaders for at most a third of the time.
+		// Wait twice as long as the attempt may have paused the leaders, so that failing attempts pause the leaders for at most a
+		// third of the time.
 		case <-time.After(max(cutRetryInterval, 2*min(time.Since(start), maxHold))):
 		}
 	}
 }
 
-// tryCut makes one attempt. Of the steps at the top of this file, connect is 1, hold is 2 and 3, release is 4, and
-// await is 5.
+// tryCut makes one attempt. In terms of the steps at the top of this file, connect is step 1, hold is steps 2 and 3, release is
+// step 4, and await is step 5.
 func tryCut(ctx context.Context, groups []*Group) (map[uint32]Export, error) {
 	cuts := make([]*groupCut, len(groups))
 	for i, g := range groups {
 		cuts[i] = &groupCut{group: g}
 		defer cuts[i].close()
 	}
-	// each runs a step for all groups. The first failure ends it for the others.
+	// each runs a step for all groups, at most limit at a time. The first failure cancels the step for the other groups.
 	each := func(limit int, step func(*groupCut, context.Context) error) error {
 		steps, ctx := errgroup.WithContext(ctx)
 		steps.SetLimit(limit)
@@ -110,14 +112,14 @@ func tryCut(ctx context.Context, groups []*Group) (map[uint32]Export, error) {
 		return nil, err
 	}
 	if len(groups) > 0 {
-		if err := groups[0].state.Flush(ctx); err != nil { // covers all local exports
+		if err := groups[0].state.Flush(ctx); err != nil { // this flush covers the local exports of all groups
 			return nil, err
 		}
 	}
 	exports := map[uint32]Export{}
 	for _, c := range cuts {
 		exports[c.group.id] = c.export
-		c.export = nil // the caller owns it, so the deferred close must skip it
+		c.export = nil // the caller owns the export, so the deferred close must skip it
 	}
 	return exports, nil
 }
@@ -126,11 +128,11 @@ func tryCut(ctx context.Context, groups []*Group) (map[uint32]Export, error) {
 type groupCut struct {
 	group  *Group
 	leader *cutClient // nil before connect
-	remote bool       // the export is the leader's, and owns the connection
+	remote bool       // the leader provides the export, and export.Close closes the connection
 	export pendingExport
 }
 
-// pendingExport is an Export that may only be closed until await has succeeded.
+// pendingExport is an Export that may not have started yet. Until await has succeeded, only Close may be called.
 type pendingExport interface {
 	Export
 	await(ctx context.Context) error
@@ -145,7 +147,7 @@ func (c *groupCut) connect(ctx context.Context) error {
 	case "":
 		return errNoLeader
 	case self:
-		// A pipe lets this replica use the same protocol as a remote leader.
+		// This replica is the leader. A pipe lets the caller use the same protocol as with a remote leader.
 		var server net.Conn
 		conn, server = net.Pipe()
 		go g.cuts.serve(server)
@@ -207,7 +209,7 @@ func (p *cutPoints) leader() (id string) {
 		_, leader := inst.raft.LeaderWithID()
 		return string(leader)
 	}
-	// The leader may not be sending heartbeats to this node, but its status shows that it leads.
+	// The leader may not be sending heartbeats to this node, so find the leader in the peers' statuses.
 	var term uint64
 	for _, gs := range g.peerReplicas() {
 		if gs.Leader && gs.Term > term {
@@ -218,10 +220,11 @@ func (p *cutPoints) leader() (id string) {
 	return id
 }
 
-// serve serves the leader's side of one attempt, and then the export if the caller has asked for one. It closes conn.
+// serve runs the leader's side of one attempt, and then serves the export if the caller has requested an export. It closes conn.
 func (p *cutPoints) serve(conn net.Conn) {
 	g := p.group
-	// The stream belongs to the node, so that an export outlasts the replica's leadership and its membership.
+	// The stream belongs to the node, so that an export continues after the replica loses leadership or is removed from the
+	// group.
 	st, err := g.node.control.Add(conn, true)
 	if err != nil {
 		return
@@ -260,12 +263,13 @@ func (p *cutPoints) serve(conn net.Conn) {
 		return
 	}
 	if held.Err() != nil {
-		// The proposer resumed before all replicas were armed, so the positions may not share an instant.
+		// The proposer resumed before all replicas were armed, so the positions may not belong to the same instant.
 		caller.respond(cutResponse{}, errHoldExpired)
 		return
 	}
 	release()
-	// A deposed leader could have returned a stale position. The check follows the release, so it delays no command.
+	// Verify the epoch, because a deposed leader could have returned a stale position. The check comes after the release, so that
+	// no command waits for the check.
 	if caller.respond(cutResponse{}, p.verifyEpoch(leadership)) && export != nil {
 		caller.serveExport(g.ctx, export)
 	}

@@ -12,20 +12,20 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Export is one group's part of a consistent cut. It pins disk space on the node that provides it, which may be another
-// member. It outlasts a change of leader and a move of the replica, but not a restart of that node. It is not safe for
-// concurrent use.
+// Export is one group's part of a consistent cut. An Export pins disk space on the node that provides it, which may be another
+// member. The export survives a change of leader and a move of the replica, but not a restart of the providing node. An Export is
+// not safe for concurrent use.
 type Export interface {
 	// Node returns the name of the node that provides the export.
 	Node() string
-	// Header and Chunk are those of storage.Export. Once the node has released the export, Chunk returns an error that
-	// wraps storage.ErrExportGone.
+	// Header and Chunk behave like the methods of storage.Export. Once the node has released the export, Chunk returns an error
+	// that wraps storage.ErrExportGone.
 	Header() storage.Header
 	Chunk(n uint64) (chunk []byte, last bool, err error)
-	// Summary returns what the state machine has reported just after the cut, or nil if it is not a Summarizer.
+	// Summary returns the result of Summarizer.Summary from just after the cut, or nil if the state machine is not a Summarizer.
 	Summary() []byte
-	// KeepAlive keeps the export from being released for being idle, and returns an error if it can no longer be read.
-	// It may take a round trip.
+	// KeepAlive resets the export's idle timeout, and returns an error if the export can no longer be read. The call may take a
+	// round trip.
 	KeepAlive() error
 	// Close releases the export. It is idempotent.
 	Close() error
@@ -64,7 +64,7 @@ func (e *localExport) await(ctx context.Context) error {
 			return errors.New("this node's replica lags behind the leader")
 		case <-time.After(cutRetryInterval):
 			if !g.cuts.canExport() {
-				// The replica may never get there. The next attempt uses the leader's.
+				// The replica may never reach the target. The next attempt uses the leader's replica.
 				return errReplicaChanged
 			}
 		}
@@ -73,7 +73,7 @@ func (e *localExport) await(ctx context.Context) error {
 		return e.err
 	}
 	if g.instance() == nil {
-		// The replica may have begun to discard its data before the export could delay that; see cutPoints.inUse.
+		// The replica may have begun to discard its data before the export could delay the discard; see cutPoints.inUse.
 		return errReplicaChanged
 	}
 	if s, ok := g.fsm.sm.(Summarizer); ok {
@@ -118,13 +118,13 @@ func (e *localExport) Close() error {
 	return e.export.Close()
 }
 
-// cutPoints is a replica's part in consistent cuts. It starts exports at given positions, and holds the group's commands
-// while this replica leads.
+// cutPoints implements a replica's side of consistent cuts. It starts exports at given positions, and pauses the group's commands
+// for a cut while this replica leads.
 type cutPoints struct {
 	group *Group
 
 	mu      sync.Mutex
-	exports map[*localExport]struct{} // from arm until they are closed
+	exports map[*localExport]struct{} // the exports that are armed and not yet closed
 }
 
 // canExport reports whether this replica is intact, and can be expected to reach its leader's position soon.
@@ -134,7 +134,7 @@ func (p *cutPoints) canExport() bool {
 	return currentVoter || g.Leadership().Leader
 }
 
-// arm returns an export that starts now if the replica is at target, and otherwise when it gets there.
+// arm returns an export that starts as soon as the replica is at target, which may be immediately.
 func (p *cutPoints) arm(target position) *localExport {
 	g := p.group
 	e := &localExport{group: g, target: target, wasFull: g.node.space().Level == storage.SpaceFull, reached: make(chan struct{})}
@@ -154,18 +154,17 @@ func (p *cutPoints) forget(e *localExport) {
 	delete(p.exports, e)
 }
 
-// inUse reports whether an export of a cut is open. A replica that has moved away keeps its data for that long. Storage
-// bounds the delay: it closes an export that is idle, or whose space is needed.
+// inUse reports whether an export of a cut is open. A replica whose group has moved away keeps its data until inUse is false. The
+// delay is bounded, because storage closes an export that is idle or whose disk space is needed.
 func (p *cutPoints) inUse() bool {
 	p.mu.Lock()
 	exports := slices.Collect(maps.Keys(p.exports))
 	p.mu.Unlock()
-	// Err waits for a read from disk, so it is called without the lock that the fsm needs.
+	// storage.Export.Err can wait for a disk read, so call Err without p.mu, which the fsm needs.
 	return slices.ContainsFunc(exports, func(e *localExport) bool { return e.isReached() && e.err == nil && e.export.Err() == nil })
 }
 
-// check starts the armed exports whose position the replica has reached. The fsm calls it before it applies the next
-// entry.
+// check starts the armed exports whose position the replica has reached. The fsm calls check before applying the next entry.
 func (p *cutPoints) check() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -178,8 +177,8 @@ func (p *cutPoints) check() {
 		case -1:
 			continue
 		case 0:
-			// No later command is in the state: either the fsm is the caller, or the leader is still held. The export's
-			// index can nevertheless be higher, because a snapshot record covers Raft's no-op entries.
+			// The state cannot contain a later command, because either the fsm is the caller or the leader is still paused. The
+			// export's index can nevertheless be higher than applied, because a snapshot record covers Raft's no-op entries.
 			if e.export, e.err = p.group.state.StartExport(); e.err == nil && e.export.Header().Index < applied {
 				e.err = errors.New("this node's replica is being reseeded")
 			}

@@ -12,9 +12,10 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// A cut stream carries one request at a time, from the caller of Cut to a group's leader: hold, then release. If the
-// leader provides the export, open follows, and then any number of chunk and keep-alive. So each side holds at most one
-// chunk, and a slow caller slows the reads. An error ends the stream, and the end of the stream releases the export.
+// A cut stream carries one request at a time, from the caller of Cut to a group's leader. The caller sends cutHold and then
+// cutRelease. If the leader provides the export, cutOpen follows, and then any number of cutChunk and cutKeepAlive requests. So
+// each side buffers at most one chunk, and a slow caller slows down the leader's reads. An error ends the stream, and the end of
+// the stream releases the export.
 
 type cutOp string
 
@@ -27,24 +28,25 @@ const (
 )
 
 const (
-	// maxCutChunk bounds a chunk, which has about 1 MiB, or one value.
+	// maxCutChunk is the largest chunk that the caller accepts. A chunk holds about 1 MiB, or a single value.
 	maxCutChunk = 64 << 20
-	// cutStreamIdle ends the stream of a caller that has vanished. By default storage has closed the export before.
+	// cutStreamIdle is the idle timeout that ends the stream of a caller that has vanished. With default settings, storage has
+	// already closed the export by then.
 	cutStreamIdle = 2 * time.Minute
 )
 
 type cutRequest struct {
 	Op     cutOp
-	Export bool   `json:",omitempty"` // hold: the leader arms its own replica
-	Chunk  uint64 `json:",omitempty"` // chunk: its number
+	Export bool   `json:",omitempty"` // cutHold: the leader arms its own replica
+	Chunk  uint64 `json:",omitempty"` // cutChunk: the number of the chunk
 }
 
 type cutResponse struct {
-	Term, N uint64         `json:",omitempty"` // hold: the position of the last command
-	Header  storage.Header `json:",omitzero"`  // open
-	Summary []byte         `json:",omitempty"` // open
-	Size    uint32         `json:",omitempty"` // chunk: the number of bytes that follow the response
-	Last    bool           `json:",omitempty"` // chunk
+	Term, N uint64         `json:",omitempty"` // cutHold: the position of the last command
+	Header  storage.Header `json:",omitzero"`  // cutOpen
+	Summary []byte         `json:",omitempty"` // cutOpen
+	Size    uint32         `json:",omitempty"` // cutChunk: the number of bytes that follow the response
+	Last    bool           `json:",omitempty"` // cutChunk: this is the last chunk
 	Error   string         `json:",omitempty"`
 	Gone    bool           `json:",omitempty"` // the error is storage.ErrExportGone
 }
@@ -52,8 +54,8 @@ type cutResponse struct {
 // cutClient is the caller's end of a cut stream.
 type cutClient struct {
 	conn    net.Conn
-	node    string        // at the other end
-	timeout time.Duration // of a call
+	node    string        // the node at the other end
+	timeout time.Duration // the timeout of each call
 }
 
 func (c *cutClient) call(ctx context.Context, request cutRequest) (r cutResponse, err error) {
@@ -83,7 +85,7 @@ func (c *cutClient) call(ctx context.Context, request cutRequest) (r cutResponse
 // remoteExport reads the localExport of the node that led the group at the time of the cut.
 type remoteExport struct {
 	source  *cutClient
-	timeout time.Duration // of the calls after the release, which wait for the source's disk
+	timeout time.Duration // the timeout of the calls after cutRelease, which wait for the source's disk
 	opened  cutResponse
 }
 
@@ -118,7 +120,7 @@ func (e *remoteExport) KeepAlive() error {
 }
 
 func (e *remoteExport) Close() error {
-	_ = e.source.conn.Close() // a broken connection has released the export too
+	_ = e.source.conn.Close() // if the connection was broken, the export is already released
 	return nil
 }
 

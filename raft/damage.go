@@ -11,21 +11,24 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// A damaged replica is reseeded: it discards its log, and a state that depends on it, and rejoins as a new member. That
-// destroys a copy and a vote, so it waits until the group can do without both (canReseed). Meanwhile:
+// A damaged replica is reseeded: the replica discards its log, and any state that depends on the log, and rejoins the group as a
+// new member. Reseeding destroys a copy and a vote, so the replica waits until the group can do without both (canReseed).
+// Meanwhile:
 //
-//   - A replica that has lost entries or votes does not run, because it could help elect a leader that lacks them.
-//   - A replica that has lost only payloads of truncated entries runs as a witness. Its log and vote are intact, so it
-//     votes, appends and applies as usual. It never reads a payload: it starts no epoch and sends no snapshot. It does
-//     campaign, because it cannot vote for a shorter log. If it wins, it replicates its log and hands over.
+//   - A replica that has lost entries or votes does not run, because it could help elect a leader that lacks the lost entries.
+//   - A replica that has lost only payloads of truncated entries runs as a witness. The log and the vote are intact, so a witness
+//     votes, appends and applies as usual. A witness never reads a payload, and so starts no epoch and sends no snapshot. A
+//     witness does campaign: it cannot vote for a candidate with a shorter log, so it may be the only replica that can win. If
+//     elected, the witness replicates its log and hands over.
 //
-// Without witnesses, a leader that finds a damaged payload while it copies the group to a replaced node would leave one
-// voter of two, and the group would never have a leader again.
+// Witnesses are needed when, for example, leader a finds a damaged payload while copying the group to the new directory of c. The
+// old replica of c has been removed, and the new replica does not vote yet, so the only voters are a and b. If a stopped, the
+// group would never have a leader again.
 
 var errWitness = errors.New("the replica has a damaged payload")
 
-// findDamage returns the reason why this replica must be reseeded, or nil. Either its state is missing and the log is
-// truncated, or storage reports damage. On a single node, checkConsistency reports the first case.
+// findDamage returns the reason why this replica must be reseeded, or nil. Either the state is missing and the log is truncated,
+// or storage reports damage. On a single node, checkConsistency reports the first case instead.
 func (g *Group) findDamage() error {
 	if first := g.log.First(); !g.node.roster.singleMember() && first > 1 && g.state.Applied() == 0 {
 		return fmt.Errorf("group %d: the log starts at index %d, but the state is missing", g.id, first)
@@ -33,14 +36,14 @@ func (g *Group) findDamage() error {
 	return g.log.Damage()
 }
 
-// canWitness reports whether a replica with the given damage may run.
+// canWitness reports whether a replica with the given damage may run as a witness.
 func (g *Group) canWitness(damage error) bool {
 	d, ok := errors.AsType[*storage.DamagedError](damage)
 	return ok && d.PayloadsOnly && !g.node.roster.singleMember()
 }
 
-// repair waits for canReseed, as a witness if possible, and then reseeds the replica. It returns early if the group
-// closes or fails.
+// repair waits until canReseed is true, and then reseeds the replica. Meanwhile the replica runs as a witness if possible. repair
+// returns early if the group closes or fails.
 func (g *Group) repair(damage error) {
 	if g.node.roster.singleMember() {
 		// There is no other copy to reseed from.
@@ -61,13 +64,13 @@ func (g *Group) repair(damage error) {
 		g.logger.Error("replica is damaged; it does not vote or serve until the other nodes can reseed it", "error", damage)
 		<-ctx.Done()
 	}
-	if g.ctx.Err() == nil && g.Err() == nil && g.isDamaged() { // a witness may have been discarded for space
+	if g.ctx.Err() == nil && g.Err() == nil && g.isDamaged() { // a witness may already have been discarded to free disk space
 		g.reseed("discarded the damaged log")
 	}
 }
 
-// canReseed reports whether a peer leads, and has a quorum of running voters without this replica. Witnesses are
-// reseeded in the order of their names, so this replica counts only on those that will wait for it.
+// canReseed reports whether a peer is the leader, and has a quorum of running voters without this replica. Witnesses are reseeded
+// in the order of their node names, so another witness counts towards the quorum only if its name sorts after this node's name.
 func (g *Group) canReseed() bool {
 	var leader *membership.GroupStatus
 	var running []string
@@ -87,7 +90,7 @@ func (g *Group) canReseed() bool {
 	return len(running) > len(leader.Voters)/2
 }
 
-// reseed discards the log and a state that depends on it, gives the replica a new ID, and logs the event. An error fails
+// reseed discards the log and any state that depends on the log, gives the replica a new ID, and logs the event. An error fails
 // the group. No instance may be open.
 func (g *Group) reseed(event string) {
 	if g.startGeneration(g.log.Reseed) {
@@ -95,14 +98,14 @@ func (g *Group) reseed(event string) {
 	}
 }
 
-// startGeneration calls discard, which is Reseed or Discard of the log, and gives the replica a new ID. After an error it
-// fails the group and returns false. No instance may be open.
+// startGeneration calls discard, which is Log.Reseed or Log.Discard, and gives the replica a new ID. After an error it fails the
+// group and returns false. No instance may be open.
 func (g *Group) startGeneration(discard func() error) bool {
 	g.catchUp.reached.Store(false)
-	g.sender.Close() // transfers left from when this replica led
+	g.sender.Close() // ends any snapshot transfers left from when this replica led
 	g.receiver.DropStaged()
-	// A state that is kept will be ahead of the empty log, and checkConsistency accepts that only up to the recorded
-	// index. Record it before the log goes, in case of a crash in between.
+	// If the state is kept, it will be ahead of the empty log, which checkConsistency accepts only up to the index in
+	// Record.Reseeded. Record the index before discarding the log, in case of a crash in between.
 	applied := g.state.Applied()
 	err := g.node.updateRecord(func(r *journal.Record) { r.Reseeded[g.id] = applied })
 	if err == nil {
@@ -115,10 +118,10 @@ func (g *Group) startGeneration(discard func() error) bool {
 		g.fail(fmt.Errorf("discard the log: %w", err))
 		return false
 	}
-	g.snapshots.SetLast(0, 0) // open reads the record again if the state was kept
+	g.snapshots.SetLast(0, 0) // Group.open reads the snapshot record again if the state was kept
 	g.status.reseeded(membership.ServerID(g.node.self, g.log.Generation()))
 	return true
 }
 
-// isDamaged reports whether this replica was damaged when it was opened, and has not been reseeded since.
+// isDamaged reports whether this replica was found damaged at opening, and has not been reseeded since.
 func (g *Group) isDamaged() bool { return g.status.isDamaged() }

@@ -9,30 +9,32 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// dormancy stops and starts a replica as its group moves between the members. Every member has a Group for every group,
-// so that the layers above need not open and close theirs:
+// dormancy stops and starts a replica as the group moves between members. Every member has a Group for every group, so that the
+// layers above need not open and close anything when a group moves. Where the group is not stored, the Group is dormant:
 //
 //	           the Roster places the group here
 //	dormant ------------------------------------> running
 //	        <------------------------------------
 //	           the group has committed a configuration without the replica, which is then discarded
 //
-// The Roster alone never ends a replica. It changes when a move starts, and the quorum needs the old replica until the
-// move has finished. Discarding raises the log generation, so a group that returns gets a replica with a new ID.
+// The Roster alone never stops a replica, because the Roster changes when a move starts, and the quorum needs the old replica
+// until the move has finished. Discarding increments the log generation, so a group that returns gets a replica with a new ID.
 //
-// Nothing is stored about this state. After a restart, a replica is dormant if it is empty and not wanted. Any other one
-// runs until it learns again that it was removed.
+// Dormancy is not persisted. After a restart, a replica is dormant if it is empty and the Roster places the group elsewhere. Any
+// other replica runs until it learns again of its removal.
 type dormancy struct {
 	group   *Group
 	dormant atomic.Bool
 	removed atomic.Value // the ID of the latest replica that requestDiscard was called for
 }
 
-// Dormant reports whether only other members store the group. This node then has no data of it, and does not run Raft.
+// Dormant reports whether only other members store the group. This node then has none of the group's data, and runs no Raft
+// instance for the group.
 func (g *Group) Dormant() bool { return g.dormancy.dormant.Load() }
 
-// KnownLeader returns the node that leads the group and its term, or "" if none is known. Unlike Leadership it also works
-// where the replica is dormant or joining. The answer then comes from the peers, and can be a second old. It does not block.
+// KnownLeader returns the leader's node and term. node is "" if no leader is known. Unlike Leadership, KnownLeader also works
+// while this replica is dormant or joining. The answer then comes from the peers' statuses, and can be a second old. KnownLeader
+// does not block.
 func (g *Group) KnownLeader() (node string, term uint64) {
 	l := g.Leadership()
 	roster := g.node.roster.current()
@@ -47,16 +49,16 @@ func (g *Group) KnownLeader() (node string, term uint64) {
 	return "", l.Term
 }
 
-// placedElsewhere reports whether r puts the group on other nodes than this one.
+// placedElsewhere reports whether r places the group only on other nodes.
 func (d *dormancy) placedElsewhere(r Roster) bool {
 	g := d.group
 	return membership.Placed(r, g.id) && !r.Hosts(g.id, g.node.Name())
 }
 
-// update decides whether the replica is dormant under r, and returns that. No instance may be open.
+// update decides and reports whether the replica is dormant under r. No instance may be open.
 func (d *dormancy) update(r Roster) bool {
 	g := d.group
-	// A founder is a voter even before it has written anything.
+	// Check memberAt too, because a founder's replica is a voter even before anything is written.
 	isEmpty := g.log.Last() == 0 && g.state.Applied() == 0 && g.memberAt() == 0 && !g.isDamaged()
 	d.dormant.Store(isEmpty && d.placedElsewhere(r))
 	return d.dormant.Load()
@@ -76,18 +78,19 @@ func (d *dormancy) wait(ctx context.Context) {
 	}
 }
 
-// isAbandoned reports whether the group has no use for a replica that does not know of ever having been a member. Such a
-// replica is left over from a move that was undone, or from a discard that a crash has interrupted.
+// isAbandoned reports whether the group has no use for a replica that has no record of ever being a member. Such a replica is
+// left over from a move that was undone, or from a discard that a crash has interrupted.
 func (d *dormancy) isAbandoned(replica string) bool {
 	g := d.group
 	roster := g.node.roster.current()
-	// A replica without an instance may be about to become dormant. The request would then wait until the group moves
-	// here, and discard the new replica.
+	// A replica without an instance may be about to become dormant. A discard request would then stay pending until the group
+	// moves here, and would discard the new replica.
 	if g.instance() == nil || !d.placedElsewhere(roster) {
 		return false
 	}
 	s, leader := membership.GroupLeader(g.id, g.node.peers.Statuses())
-	// A leader with an older Roster may yet add the replica. One with an older term may not know that it was added.
+	// Trust only a current leader. A leader with an older Roster may still add the replica, and a leader with an older term may
+	// not know that the replica was added.
 	isCurrent := s != nil && s.RosterVersion == roster.Version && leader.Term >= g.log.Term()
 	return isCurrent && !slices.Contains(leader.Members, replica) && !slices.Contains(leader.Voters, replica)
 }
@@ -108,7 +111,7 @@ func (d *dormancy) discardIfRequested() {
 	}
 	d.dormant.Store(true) // the peers must not see a half-discarded replica
 	if !d.awaitExports() {
-		return // after the restart, the replica learns again that it was removed
+		return // the group is closing; after the restart, the replica learns again of its removal
 	}
 	g.fsm.forgetConfig()
 	if g.startGeneration(g.log.Discard) {
@@ -116,8 +119,8 @@ func (d *dormancy) discardIfRequested() {
 	}
 }
 
-// awaitExports delays a discard while a backup reads the replica, and returns false if the group closes. It does not
-// delay a group that returns to this node, because that group may be short of a replica.
+// awaitExports delays a discard while a backup reads the replica, and returns false if the group closes. The wait ends early if
+// the Roster places the group on this node again, because the group may then be missing a replica.
 func (d *dormancy) awaitExports() bool {
 	g := d.group
 	for g.cuts.inUse() && d.placedElsewhere(g.node.roster.current()) {

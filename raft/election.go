@@ -1,11 +1,12 @@
 package raft
 
-// hashicorp/raft checks for a silent leader only every one to two heartbeat timeouts, and a follower refuses pre-votes
-// until its own check has run. A failover then takes over two timeouts. So each follower makes the library check as soon
-// as the timeout has passed. All followers then campaign at once, and transport/prevote.go has them take turns.
+// hashicorp/raft checks for a silent leader only every one to two heartbeat timeouts, and a follower refuses pre-votes until its
+// own check has run. A failover would therefore take more than two timeouts, or over 1.2 s with the default of 600 ms. To shorten
+// that, each follower makes the library check as soon as the leader has been silent for one timeout. All followers then become
+// candidates at once, and transport/prevote.go makes the candidates campaign in order of rank.
 //
-// A shorter timeout is no alternative, because a busy node would miss it. Nor is a TimeoutNow request to oneself,
-// which skips the pre-vote, and so would let a partitioned follower depose a healthy leader.
+// A shorter heartbeat timeout is not an alternative, because a busy node would miss the deadline. Nor can a follower send itself
+// a TimeoutNow request: TimeoutNow skips the pre-vote, and so would let a partitioned follower depose a healthy leader.
 
 import (
 	"cmp"
@@ -15,14 +16,14 @@ import (
 	hraft "github.com/hashicorp/raft"
 )
 
-// checkLeaderContact makes a follower start an election if its leader has been silent for the heartbeat timeout.
-// learned is when the follower learned of that leader. It returns the longest wait until the next call.
+// checkLeaderContact makes a follower start an election if the leader has been silent for the heartbeat timeout. learned is when
+// the follower learned of that leader. The result is the longest time that the caller may wait before calling again.
 func (inst *instance) checkLeaderContact(learned time.Time) time.Duration {
 	timeout := inst.group.cfg.HeartbeatTimeout
 	if leader, _ := inst.raft.LeaderWithID(); leader == "" || inst.raft.State() != hraft.Follower {
 		return timeout
 	}
-	// An append that does not match the log names the leader, but does not count as a contact.
+	// Use learned as well, because an append that does not match the log names the leader but does not update LastContact.
 	if silence := min(time.Since(inst.raft.LastContact()), time.Since(learned)); silence < timeout {
 		return timeout - silence
 	}
@@ -30,8 +31,9 @@ func (inst *instance) checkLeaderContact(learned time.Time) time.Duration {
 	return timeout
 }
 
-// restartTimer makes a follower check its last contact at once, so a late call is harmless. It makes a candidate adopt a
-// changed election timeout. The library does both when its heartbeat timeout is lowered.
+// restartTimer makes a follower check its last contact with the leader at once, so a late call is harmless. It also makes a
+// candidate adopt a changed election timeout. hashicorp/raft does both when the heartbeat timeout is lowered, so restartTimer
+// raises the timeouts by 1 ns and lowers them again.
 func (inst *instance) restartTimer() {
 	shift := func(d time.Duration) error {
 		return inst.reconfigure(func(c *hraft.ReloadableConfig) {
@@ -44,8 +46,8 @@ func (inst *instance) restartTimer() {
 	}
 }
 
-// updateElectionTimeout adds the allowance for slow disks to the timeout of the next election. With a fixed timeout, a
-// candidate would always give up before its votes are synced.
+// updateElectionTimeout adds Group.DiskAllowance to the timeout of the next election. With a fixed timeout and slow disks, every
+// election would time out before the votes are synced.
 func (w *leadershipWatch) updateElectionTimeout() {
 	inst := w.inst
 	g := inst.group
@@ -60,7 +62,8 @@ func (w *leadershipWatch) updateElectionTimeout() {
 	if timeout > before || inst.raft.State() != hraft.Candidate {
 		return
 	}
-	// The disks have become faster, so a split vote should end sooner. Repeated restarts must not postpone that forever.
+	// The disks have become faster, so restart the timer to end a split vote sooner. But skip a restart that could postpone the
+	// end, because repeated restarts might then keep the timer from ever firing.
 	now := time.Now()
 	ends := now.Add(2 * timeout) // the library waits for one to two timeouts
 	postpones := now.Before(w.timerEnds) && ends.After(w.timerEnds)
@@ -70,7 +73,7 @@ func (w *leadershipWatch) updateElectionTimeout() {
 	}
 }
 
-// Campaigns reports whether this replica still asks for pre-votes for a term.
+// Campaigns reports whether this replica is still a candidate that requests pre-votes for term.
 func (inst *instance) Campaigns(term uint64) bool {
 	return inst.group.instance() == inst && inst.raft.State() == hraft.Candidate && inst.raft.CurrentTerm() < term
 }
@@ -80,12 +83,13 @@ func (inst *instance) CampaignRank(id string) int {
 	g := inst.group
 	voters := slices.DeleteFunc(g.Members(), func(m Member) bool { return !m.Voter })
 	index := slices.IndexFunc(voters, func(m Member) bool { return m.Replica == id })
-	// A witness or a drained node would only have to hand over again.
+	// Rank this replica last if it is a witness or should not lead (for example, if drained), because such a leader would only
+	// have to hand over again.
 	isUnfit := id == inst.id && (g.isDamaged() || !g.shouldLead(g.node.Name()))
 	if index < 0 || isUnfit {
 		return len(voters)
 	}
-	// The order differs by group, so that no node is first in all of them.
+	// Rotate the order by the group ID, so that no node is first in every group.
 	first := int(g.id % uint32(len(voters)))
 	return (index - first + len(voters)) % len(voters)
 }

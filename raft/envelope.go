@@ -10,10 +10,13 @@ import (
 //
 //	version u8 = 1, term u64, n u64, time i64 (elapsed ms), kind u8, big endian
 //
-// The envelope says that the command is the n-th one proposed in that term. A command is applied only if its entry has
-// the same term and it directly follows command n-1, or is the first of a newer term. Otherwise every replica treats it
-// as void. Without this rule, a command that Raft refuses during a leadership transfer would leave a hole before the
-// next one, which depends on it, and a command built in one term could be applied in a later one.
+// The envelope says that the command is the n-th command proposed in that term. A command is applied only if the log entry has
+// the same term as the envelope, and the command either directly follows command n-1 or is the first of a newer term. Otherwise
+// the command is void, and every replica skips it.
+//
+// The rule is needed because each command depends on the previous command. For example, Raft may refuse command 7 during a
+// leadership transfer, and then accept command 8. Command 8 is void, because the last applied command is 6. The rule also keeps a
+// command that was built in one term from being applied in a later term.
 
 const (
 	envelopeVersion = 1
@@ -31,7 +34,7 @@ type entryKind uint8
 
 const (
 	entryCommand entryKind = 0
-	entryClock   entryKind = 1 // a timeline
+	entryClock   entryKind = 1 // a clustertime.Timeline
 	entryRoster  entryKind = 2 // a rosterEntry
 	entryCompare entryKind = 3 // a comparison
 )
@@ -46,8 +49,8 @@ func (e envelope) append(b []byte) []byte {
 	return append(b, byte(e.kind))
 }
 
-// parseEnvelope returns an error for an unknown format. The caller must not treat such a command as void, because a
-// newer replica would apply it and the two would diverge.
+// parseEnvelope returns an error for an unknown format. The caller must not treat such a command as void, because a replica with
+// a newer release would apply the command, and the replicas would diverge.
 func parseEnvelope(b []byte) (envelope, error) {
 	if len(b) == 0 {
 		return envelope{}, fmt.Errorf("%w: missing", errEnvelope)
@@ -69,8 +72,8 @@ func parseEnvelope(b []byte) (envelope, error) {
 	}, nil
 }
 
-// position identifies the last command that was applied, and its elapsed time. It is replicated state, written under
-// positionKey in the same batch as the command's own writes.
+// position identifies the last applied command, and holds that command's elapsed time. The position is replicated state, written
+// under positionKey in the same batch as the command's own writes.
 type position struct {
 	term, n uint64
 	clock   int64
@@ -82,7 +85,7 @@ var positionKey = []byte{0}
 // accepts reports whether e is the next command in sequence.
 func (p position) accepts(entryTerm uint64, e envelope) bool {
 	if e.term != entryTerm {
-		// The command was built in one term and appended in another. Another leader may have changed the state between.
+		// The command was built in one term and appended in another. Another leader may have changed the state in between.
 		return false
 	}
 	if e.term == p.term {

@@ -7,8 +7,8 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/stream"
 )
 
-// Errors of this package; match them with errors.Is. ErrNotLeader, ErrOverloaded and ErrVoid mean that a command was
-// not applied and never will be. After any other error it may still be applied.
+// Errors of this package, to be matched with errors.Is. ErrNotLeader, ErrOverloaded and ErrVoid mean that a command was not
+// applied and never will be. After any other error, the command may still be applied.
 var (
 	// ErrNotLeader means that this replica does not lead, or that the given epoch has ended.
 	ErrNotLeader = stream.ErrNotLeader
@@ -20,8 +20,8 @@ var (
 	// epoch has ended.
 	ErrVoid = errors.New("command is void")
 
-	// ErrUnknown means that the command may or may not be in the log. The state at the start of the next epoch shows
-	// which.
+	// ErrUnknown means that the command may or may not be in the log. The state at the start of the next epoch shows whether the
+	// command was applied.
 	ErrUnknown = errors.New("outcome of the command is unknown")
 
 	// ErrClosed means that the group or node was closed. For a command that was in flight, the error also matches
@@ -36,7 +36,7 @@ var (
 	// ErrNotMember means that the named node is not a voter of the group.
 	ErrNotMember = errors.New("no such member")
 
-	// ErrTimeout means that the context ended first. The operation may still take effect.
+	// ErrTimeout means that the context ended before the operation completed. The operation may still take effect.
 	ErrTimeout = errors.New("timed out")
 
 	// ErrRecoveryInterrupted means that Recover has started on the data directory and not finished.

@@ -9,12 +9,13 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/membership"
 )
 
-// form advances cluster formation as far as the live peers allow; see membership.Membership.Advance. It waits for the
-// first group, so that a process that fails before opening one does not found a cluster.
+// form advances cluster formation as far as the live peers allow; see membership.Membership.Advance. It does nothing until the
+// first group is open, so that a process that fails before opening a group does not form a cluster.
 func (n *Node) form() error {
 	n.roster.writeMu.Lock()
 	defer n.roster.writeMu.Unlock()
-	// Each round syncs one step. A single node needs no peer, and takes all steps in one call.
+	// Each iteration takes one step and syncs the result to the journal. A single node needs no peer, and takes all steps in one
+	// call.
 	for {
 		m := n.record().Membership
 		if m.Member() || len(n.groupIDs()) == 0 {
@@ -23,12 +24,12 @@ func (n *Node) form() error {
 		peers := n.livePeers()
 		next, err := m.Advance(n.cfg.Store.Identity().Cluster, n.self, n.names, peers)
 		if err == nil {
-			// Every step is checked, because a node can restart with another number between two steps.
+			// Check at every step, because a node can restart with a different number of shards between two steps.
 			err = m.CheckShards(n.cfg.Shards, peers)
 		}
 		if err == nil && m.State == membership.StateEmpty && next.State == membership.StatePromised {
-			// A promise cannot be withdrawn, so check for an existing cluster before making it. This delays or stops
-			// only a node that has a listener and no configured peers.
+			// A promise cannot be withdrawn, so first check for an existing cluster. mayFormCluster delays or stops only a node
+			// that has a listener and no configured peers.
 			var ok bool
 			if ok, err = n.unlistedCallers.mayFormCluster(); !ok {
 				next = m
@@ -36,7 +37,7 @@ func (n *Node) form() error {
 			err = errors.Join(err, n.checkFounders())
 		}
 		if err != nil {
-			// Only the operator can fix this. The node keeps running, and tries again after the next poll.
+			// Only the operator can fix this error. The node keeps running, and retries after the next poll.
 			n.setProblem(err.Error())
 			return nil
 		}
@@ -75,8 +76,8 @@ func (n *Node) checkFounders() error {
 	return nil
 }
 
-// firstRoster returns the Roster with which this node enters a formation state, or false if it must wait. A founder
-// starts with the configured nodes. Any other directory joins only if the newest Roster of its peers names it.
+// firstRoster returns the Roster with which this node enters the formation state m, or false if the node must wait. A founder
+// starts with the configured nodes. Any other node joins only if the newest Roster among the peers lists the node.
 func (n *Node) firstRoster(m membership.Membership) (Roster, bool) {
 	if !m.Member() {
 		return Roster{}, true
@@ -93,9 +94,9 @@ func (n *Node) firstRoster(m membership.Membership) (Roster, bool) {
 		}
 	}
 	if restored := n.record().Roster; m.State == membership.StateFormed && m.Generation > 0 {
-		// This directory was restored. A recovered one is already a member, and never gets here.
-		// The restore has listed all members of the backup as removed. The configured nodes take their place, and may
-		// reuse their names.
+		// This directory was restored from a backup. (A recovered directory is already a member, and never gets here.) The
+		// restore has listed all members of the backup as removed. The configured nodes replace these members, and may reuse
+		// their names.
 		restored.Nodes = membership.SeedRoster(n.Name(), n.cfg.Peers).Nodes
 		reused := func(name string) bool { return membership.Staying(restored, name) }
 		restored.Removed = slices.DeleteFunc(slices.Clone(restored.Removed), reused)
@@ -108,7 +109,7 @@ func (n *Node) firstRoster(m membership.Membership) (Roster, bool) {
 		r.Replicas = n.cfg.Replicas
 		r.FeatureLevel = level
 		if newest.Version > 0 {
-			// Another founder has formed first, and has already chosen the level.
+			// Another founder has finished formation first, and has already chosen the feature level.
 			r.FeatureLevel = newest.FeatureLevel
 		}
 		return r, true
@@ -124,10 +125,10 @@ func (n *Node) firstRoster(m membership.Membership) (Roster, bool) {
 	return newest, listed
 }
 
-// setProblem logs why this node cannot join the cluster, once per change. "" means that it can.
+// setProblem records why this node cannot join the cluster, and logs the problem if it has changed. "" clears the problem.
 func (n *Node) setProblem(problem string) {
 	n.mu.Lock()
-	// A rollback is final, so no later problem replaces its message.
+	// A rollback is final, so no later problem replaces the rollback's message.
 	changed := n.problem != problem && !n.rolledBack
 	if changed {
 		n.problem = problem

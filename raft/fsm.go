@@ -19,9 +19,9 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// fsm adapts a StateMachine to hashicorp/raft. It skips void commands, commits each command's batch together with its
-// index and position, and installs snapshots. It implements BatchingFSM because Raft otherwise refuses to snapshot an
-// idle group, whose log would never be truncated.
+// fsm adapts a StateMachine to hashicorp/raft. It skips void commands, commits each command's batch together with the index and
+// position, and installs snapshots. fsm implements BatchingFSM because Raft otherwise refuses to snapshot an idle group, whose
+// log would then never be truncated.
 type fsm struct {
 	group *Group
 	state *storage.State
@@ -30,14 +30,14 @@ type fsm struct {
 	op    *raftstore.Operation
 	fatal func(msg string, err error) // does not return
 
-	roster       atomic.Pointer[rosterEntry] // the latest one applied, or nil
+	roster       atomic.Pointer[rosterEntry] // the last rosterEntry applied, or nil
 	snapshotting atomic.Bool                 // Raft may be recording a snapshot
 
 	mu      sync.Mutex
 	applied uint64
 	pos     position
 	config  configuration // the latest committed configuration
-	failed  error         // a failed commit; no later entry may be applied
+	failed  error         // the error of a failed batch commit; no later entry may be applied
 }
 
 // configuration is a committed Raft configuration and its log index.
@@ -121,8 +121,8 @@ func (f *fsm) ApplyBatch(logs []*hraft.Log) []any {
 
 func (f *fsm) applyOne(l *hraft.Log) applyResult {
 	if l.Type == hraft.LogConfiguration {
-		// This precedes the checks below. Only memory holds the configuration, so it is needed even from an entry that
-		// the state already covers.
+		// Apply a configuration before the checks below. The fsm keeps the configuration only in memory, and so needs even an
+		// entry that the state already covers.
 		f.applyConfiguration(l)
 	}
 	f.mu.Lock()
@@ -135,7 +135,7 @@ func (f *fsm) applyOne(l *hraft.Log) applyResult {
 		return applyResult{} // the state is ahead of Raft after a restart or a snapshot transfer
 	}
 	f.op.Begin()
-	defer f.op.End() // Applied is timed too
+	defer f.op.End() // the watchdog also times StateMachine.Applied
 	r, pos := f.run(l, pos)
 	err := f.batch.Commit(l.Index)
 	f.mu.Lock()
@@ -169,7 +169,7 @@ func (f *fsm) run(l *hraft.Log, pos position) (applyResult, position) {
 		f.fatal("cannot apply a log entry", fmt.Errorf("group %d, entry %d: %w", f.group.id, l.Index, err))
 	}
 	if !pos.accepts(l.Term, e) {
-		// The command does not follow the one that it was built on; see envelope.go. Only the applied index advances.
+		// The command does not directly follow the command that it depends on; see envelope.go. Only the applied index advances.
 		return applyResult{void: true}, pos
 	}
 	pos = pos.next(e)
@@ -203,7 +203,8 @@ func (f *fsm) setTimeline(data []byte) error {
 	if err := json.Unmarshal(data, &t); err != nil {
 		return err
 	}
-	// A checkpoint repeats the timeline. A new pointer would make the leader work out all its deadlines again.
+	// A checkpoint repeats the same timeline. Keep the old pointer then, because a new pointer makes the leader recompute all
+	// deadlines.
 	if !reflect.DeepEqual(t, f.group.Timeline()) {
 		f.group.clock.timeline.Store(t)
 	}
@@ -220,7 +221,7 @@ func (f *fsm) applyConfiguration(l *hraft.Log) {
 
 func (f *fsm) setConfig(c configuration) {
 	f.mu.Lock()
-	// An older configuration never replaces a newer one, such as when a reopened instance replays its log.
+	// An older configuration must not replace a newer configuration, for example when a reopened instance replays the log.
 	if c.index >= f.config.index {
 		f.config = c
 	}
@@ -244,9 +245,9 @@ func (f *fsm) current() (applied uint64, pos position, c configuration) {
 
 func (f *fsm) Snapshot() (hraft.FSMSnapshot, error) { return &snapshot.Local{}, nil }
 
-// Restore installs the staged snapshot after Raft has accepted an InstallSnapshot RPC. It replaces the state and the
-// snapshot record atomically, and truncates the log afterwards. In the other order a crash would lose acknowledged
-// entries.
+// Restore installs the staged snapshot after Raft has accepted an InstallSnapshot RPC. It replaces the state and the snapshot
+// record atomically, and truncates the log afterwards. In the opposite order, a crash between the two steps would lose
+// acknowledged entries.
 func (f *fsm) Restore(io.ReadCloser) error {
 	g := f.group
 	meta := g.snapshots.TakePending()
@@ -259,7 +260,7 @@ func (f *fsm) Restore(io.ReadCloser) error {
 // install does the work of Restore.
 func (f *fsm) install(meta *hraft.SnapshotMeta) error {
 	g := f.group
-	g.sender.Close() // transfers left from when this replica led
+	g.sender.Close() // ends any snapshot transfers left from when this replica led
 	if err := g.receiver.Install(meta); err != nil {
 		return fmt.Errorf("restore group %d: %w", g.id, err)
 	}
@@ -268,8 +269,8 @@ func (f *fsm) install(meta *hraft.SnapshotMeta) error {
 		return err
 	}
 	if past || g.fsm.snapshotting.Load() {
-		// Raft's cached last entry or last snapshot is now wrong, and could win it an election. The replica must not
-		// vote until it is reopened.
+		// Raft's cached last entry or last snapshot has become wrong, and could let this replica win an election. The replica
+		// must not vote until the instance is reopened.
 		g.reopen("the log extended past the installed snapshot")
 	}
 	f.setConfig(configuration{meta.ConfigurationIndex, meta.Configuration.Servers})

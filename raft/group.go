@@ -24,16 +24,18 @@ var errDisconnected = errors.New("the replica is disconnected")
 
 // Group is this node's replica of one Raft group. It is safe for concurrent use.
 //
-// A Group can outlive its hashicorp/raft instance, which is reopened when a snapshot is installed over a longer log.
+// A Group can outlive its hashicorp/raft instance. For example, the instance is reopened when a snapshot is installed over a
+// longer log, and is closed while the replica is dormant.
 type Group struct {
-	// No field changes once the group has started. What changes is in the parts, each of which has its own lock or owner.
+	// No field is reassigned once the group has started. Mutable state is inside the components below, each of which has its own
+	// lock or owning goroutine.
 	node   *Node
 	cfg    *Config
 	id     uint32
 	logger *slog.Logger
 	log    *storage.Log
 	state  *storage.State
-	opened *membership.DurableState // nil if the replica was too damaged to vote
+	opened *membership.DurableState // the term and last index at opening; nil if the replica was too damaged to vote
 
 	ctx    context.Context
 	cancel context.CancelFunc
@@ -59,13 +61,14 @@ type Group struct {
 	counts    groupCounters
 }
 
-// reopenSignals asks the goroutine of Group.run to end the Raft instance. Any goroutine may signal, and only that one resets.
+// reopenSignals asks the goroutine of Group.run to close the Raft instance. Any goroutine may set the signals, but only Group.run
+// resets them.
 type reopenSignals struct {
 	requests chan string // capacity 1; carries the reason
-	fenced   atomic.Bool // Raft's view of the log is wrong; no voting until the instance is reopened
+	fenced   atomic.Bool // Set by Group.reopen. The replica must not vote until the instance is reopened.
 }
 
-// newIdleGroup returns a replica that has neither checked nor loaded its data.
+// newIdleGroup returns a Group whose data has been neither checked nor loaded.
 func newIdleGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 	log := n.cfg.Store.Log(id)
 	state, err := n.cfg.Store.State(id)
@@ -103,7 +106,8 @@ func newGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 	g.status.damaged = g.findDamage()
 	if reason := cmp.Or(n.record().Excluded, n.record().Removed[id]); reason != "" {
 		g.status.err = fmt.Errorf("%w: %s", ErrRemoved, reason)
-	} else if g.status.damaged == nil || g.canWitness(g.status.damaged) { // any other log is discarded before it is used
+	} else if g.status.damaged == nil || g.canWitness(g.status.damaged) {
+		// Only a replica that is intact or can be a witness needs this check. repair discards any other log before use.
 		if err := g.checkConsistency(); err != nil {
 			return nil, err
 		}
@@ -142,7 +146,7 @@ func (g *Group) run() {
 		g.fail(err)
 	}
 	// repair returns when the replica is reseeded, or when the group has closed or failed.
-	if g.status.damaged != nil && g.Err() == nil { // only this goroutine changes it
+	if g.status.damaged != nil && g.Err() == nil { // only this goroutine changes status.damaged
 		g.repair(g.status.damaged)
 	}
 	g.runInstances(g.ctx)
@@ -176,17 +180,17 @@ func (g *Group) fail(err error) {
 	g.status.fail(err)
 	g.streams.Disconnect(err)
 	g.logger.Error("replica stopped", "error", err)
-	trySend(g.reopening.requests, "the replica failed") // ends the instance; run then sees the error
+	trySend(g.reopening.requests, "the replica failed") // closes the instance; runInstances then sees the error
 }
 
-// remove stops this replica because it is no longer a member.
+// remove stops this replica permanently with ErrRemoved, unless the replica has already stopped.
 func (g *Group) remove(reason string) {
 	if g.Err() == nil {
 		g.fail(fmt.Errorf("%w: %s", ErrRemoved, reason))
 	}
 }
 
-// reopen replaces the Raft instance. The replica does not vote until that is done.
+// reopen asks Group.run to replace the Raft instance. The replica does not vote until the new instance is open.
 func (g *Group) reopen(reason string) {
 	g.reopening.fenced.Store(true)
 	g.streams.Disconnect(fmt.Errorf("%w: %s", errDisconnected, reason))
@@ -213,8 +217,8 @@ func (g *Group) close() {
 // ID returns the group's ID.
 func (g *Group) ID() uint32 { return g.id }
 
-// Err returns nil while the replica can run. Otherwise it returns an error that wraps ErrRemoved or ErrClosed, or the
-// reason why the replica could not be opened.
+// Err returns nil while the replica can run. Otherwise the error wraps ErrRemoved or ErrClosed, or gives the reason why the
+// replica could not be opened.
 func (g *Group) Err() error { return g.status.failure() }
 
 // instance returns the open Raft instance, or nil.
@@ -229,8 +233,8 @@ func (g *Group) Barrier(ctx context.Context) error {
 	return inst.await(ctx, func() hraft.Future { return inst.raft.Barrier(0) })
 }
 
-// VerifyLeader returns nil once a quorum has acknowledged, after the call began, that this replica leads. It costs a
-// round of heartbeats and no disk write. Within an epoch, it makes a subsequent read of the state linearizable.
+// VerifyLeader returns nil once a quorum has acknowledged, after the call began, that this replica is the leader. The call costs
+// a round of heartbeats and no disk write. Within an epoch, a read of the state after a successful VerifyLeader is linearizable.
 func (g *Group) VerifyLeader(ctx context.Context) error {
 	inst := g.instance()
 	if inst == nil || inst.raft.State() != hraft.Leader {

@@ -20,7 +20,7 @@ import (
 // instance is an open hashicorp/raft with its transport.
 type instance struct {
 	group   *Group
-	id      string // server id
+	id      string // the replica's server ID
 	raft    *hraft.Raft
 	logs    hraft.LogStore
 	writes  *raftstore.Writes
@@ -33,14 +33,14 @@ type instance struct {
 	configMu sync.Mutex // held by reconfigure
 
 	mu      sync.Mutex
-	waiting int // Raft futures that await is waiting for
+	waiting int // the number of pending Raft futures that await has started
 	closing bool
 	idle    chan struct{} // closed once closing is set and waiting is 0
 }
 
-// checkConsistency verifies that the log, state and snapshot record agree before Raft sees them. With
-// NoSnapshotRestoreOnStart, Raft checks nothing itself. checkConsistency also loads the record's position and
-// configuration, and discards a log that does not continue the record, as after a crash during a snapshot installation.
+// checkConsistency verifies that the log, the state and the snapshot record agree before Raft starts, because with
+// NoSnapshotRestoreOnStart, Raft checks nothing itself. checkConsistency also loads the record's position and configuration, and
+// discards a log that does not continue the record, as after a crash during a snapshot installation.
 func (g *Group) checkConsistency() error {
 	metas, err := g.snapshots.List()
 	if err != nil {
@@ -63,7 +63,7 @@ func (g *Group) checkConsistency() error {
 		return fmt.Errorf("%w: group %d: the state ends at index %d, before its snapshot record at %d", ErrInconsistent, g.id,
 			applied, index)
 	case last != 0 && first > index+1 && applied == 0:
-		// This is the gap of the next case, with a likely cause that the operator may be able to undo.
+		// This is the same gap as in the next case, but with a likely cause that the operator may be able to undo.
 		return fmt.Errorf("%w: group %d: the log starts at index %d, but the state is missing; "+
 			"put the state directory back if it is intact; otherwise %s", ErrInconsistent, g.id, first, storage.RemedySingleNode)
 	case last != 0 && first > index+1:
@@ -77,7 +77,7 @@ func (g *Group) checkConsistency() error {
 	return nil
 }
 
-// maxStateAhead returns the index up to which the state may be ahead of the log, because it came from a snapshot or the
+// maxStateAhead returns the index up to which the state may be ahead of the log, because the state came from a snapshot or the
 // log was discarded.
 func (g *Group) maxStateAhead() uint64 {
 	var a uint64
@@ -96,8 +96,8 @@ func (g *Group) open() (*instance, error) {
 	err := g.bootstrap()
 	if err == nil {
 		g.watchdog.logOp.Advance()
-		// A replica with an unwritable log must not become a candidate. It would keep winning elections and failing on
-		// its first entry (hashicorp/raft#614).
+		// A replica with an unwritable log must not become a candidate. Such a replica would keep winning elections, and then
+		// fail to write the first entry of each term (hashicorp/raft#614).
 		err = g.log.Probe()
 	}
 	g.watchdog.logOp.End()
@@ -120,7 +120,7 @@ func (g *Group) open() (*instance, error) {
 	}
 	inst.raft = r
 	stopped := g.status.setInstance(inst)
-	// If the group has failed while Raft started, its streams must stay disconnected.
+	// If the group has failed while Raft was starting, the streams must stay disconnected.
 	if !stopped {
 		g.streams.Resume()
 	}
@@ -139,7 +139,7 @@ func (g *Group) raftConfig(id string) *hraft.Config {
 	c.LeaderLeaseTimeout = g.cfg.HeartbeatTimeout
 	c.CommitTimeout = commitTimeout
 	c.MaxAppendEntries = appendEntries
-	c.BatchApplyCh = false // its buffer defeats Apply's timeout
+	c.BatchApplyCh = false // the channel's buffer would defeat the timeout of Raft.Apply
 	c.TrailingLogs = g.cfg.TrailingMax
 	c.SnapshotInterval = 24 * time.Hour // truncate.go triggers snapshots by size instead
 	c.SnapshotThreshold = 1 << 62
@@ -151,7 +151,7 @@ func (g *Group) raftConfig(id string) *hraft.Config {
 	return c
 }
 
-// reconfigure changes some of Raft's settings, without undoing a concurrent change of others.
+// reconfigure changes some of Raft's settings, without undoing a concurrent change of other settings.
 func (inst *instance) reconfigure(change func(*hraft.ReloadableConfig)) error {
 	inst.configMu.Lock()
 	defer inst.configMu.Unlock()
@@ -165,7 +165,7 @@ func (inst *instance) reconfigure(change func(*hraft.ReloadableConfig)) error {
 // entry.
 func (g *Group) bootstrap() error {
 	m := g.node.record().Membership
-	// Only a founder's first replica bootstraps, and only while it is empty. A reseeded one rejoins as a new member.
+	// Only a founder's first replica bootstraps, and only while empty. A reseeded replica rejoins as a new member.
 	if !m.Founder(g.node.self) || g.log.Generation() != 0 || g.log.Last() != 0 || g.state.Applied() != 0 {
 		return nil
 	}
@@ -207,8 +207,8 @@ func (g *Group) peerLeads(minTerm uint64) bool {
 	return false
 }
 
-// close shuts the instance down. It first waits for pending futures, because Raft may never complete those that are
-// still queued at shutdown.
+// close shuts the instance down. It first waits for pending futures, because Raft may never complete a future that is still
+// queued at shutdown.
 func (inst *instance) close() {
 	g := inst.group
 	g.proposer.endEpoch(0, ErrNotLeader)
@@ -218,7 +218,7 @@ func (inst *instance) close() {
 		close(inst.idle)
 	}
 	inst.mu.Unlock()
-	// A leader without a quorum steps down within two heartbeat timeouts, which completes its futures.
+	// A leader without a quorum steps down within two heartbeat timeouts, which completes the pending futures.
 	ctx, cancel := context.WithTimeout(context.Background(), 4*g.cfg.HeartbeatTimeout)
 	defer cancel()
 	select {
@@ -232,14 +232,14 @@ func (inst *instance) close() {
 	inst.writes.Wait()
 	inst.wg.Wait()
 	g.streams.Wait()
-	// Raft has stopped, so it will not complete the proposals that are still in flight.
+	// Raft has stopped, and will never complete the proposals that are still in flight.
 	g.proposer.abandon()
 	g.status.setInstance(nil)
 	g.announce(0, "")
 }
 
-// await starts a Raft operation and waits for it until ctx is done. The operation may continue after that; close waits
-// for it.
+// await starts a Raft operation, and waits until the operation completes or ctx is done. The operation may continue after await
+// returns; instance.close waits for such operations.
 func (inst *instance) await(ctx context.Context, start func() hraft.Future) error {
 	inst.mu.Lock()
 	if inst.closing {
@@ -267,7 +267,7 @@ func (inst *instance) await(ctx context.Context, start func() hraft.Future) erro
 	}
 }
 
-// translateError maps Raft's errors to ErrNotLeader if nothing was done, and to ErrUnknown otherwise.
+// translateError maps Raft's errors to ErrNotLeader if the operation had no effect, and to ErrUnknown otherwise.
 func translateError(err error) error {
 	switch {
 	case err == nil:

@@ -17,8 +17,8 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Inventory describes the replicas in a stopped node's data directory, so that a recovery elsewhere can compare them with
-// its own. PrepareExport returns it. It can be stored as JSON.
+// Inventory describes the replicas in a stopped node's data directory, so that a recovery on another node can choose the best
+// copy of each group. PrepareExport returns an Inventory, which can be stored as JSON.
 type Inventory = membership.Inventory
 
 // survivors returns the inventory of this directory, followed by imports. The node must not have started.
@@ -42,7 +42,7 @@ func (n *Node) inventory() (Inventory, error) {
 	}
 	v := Inventory{
 		Cluster: store.Identity().Cluster, Formation: rec.Membership.Formation, Directory: n.self, Roster: rec.Roster,
-		// A dry run does not store its incarnation number, so the next start has the same one.
+		// A dry run does not store the incarnation number, so the next start uses the same number.
 		NextRun: n.incarnation.Number,
 		Seen:    map[string]uint64{}, Copies: map[uint32]membership.Copy{}, Commits: map[uint32]membership.Commit{},
 	}
@@ -68,7 +68,7 @@ func (n *Node) inventory() (Inventory, error) {
 	return v, nil
 }
 
-// withDamage returns a recorded inventory with the damage that has appeared since.
+// withDamage returns the recorded inventory v, updated with any damage that has appeared since v was recorded.
 func withDamage(v Inventory, store *storage.Store) Inventory {
 	for _, id := range store.Groups() {
 		if damage := store.Log(id).Damage(); damage != nil {
@@ -116,8 +116,8 @@ func (n *Node) describeCopy(id uint32) (membership.Copy, error) {
 	return c, err
 }
 
-// lastEntry returns a Copy with the term and index of a replica's last entry. After a snapshot transfer, the state can
-// be ahead of the snapshot record, and that ahead of the log.
+// lastEntry returns a Copy with the term and index of a replica's last entry. It consults the state, the snapshot record and the
+// log, because after a snapshot transfer the state can be ahead of the record, and the record ahead of the log.
 func lastEntry(log *storage.Log, state *storage.State) (membership.Copy, error) {
 	pos, err := storedPosition(state)
 	if err != nil {
@@ -138,7 +138,7 @@ func lastEntry(log *storage.Log, state *storage.State) (membership.Copy, error) 
 	if err != nil && log.Damage() == nil {
 		return last, err
 	}
-	// A longer log with an older term conflicts with an installed snapshot, and is discarded before it is used.
+	// Ignore a longer log with an older term. Such a log conflicts with an installed snapshot, and is discarded before use.
 	if e.Term >= last.Term {
 		last = membership.Copy{Term: e.Term, Index: log.Last()}
 	}
@@ -170,8 +170,8 @@ func lastWrite(log *storage.Log, state *storage.State) (time.Time, error) {
 	return time.UnixMilli(timeline.Wall(pos.clock)), err
 }
 
-// latestConfiguration returns the last configuration in the log, or else that of the snapshot record, if any,
-// and its index.
+// latestConfiguration returns the last configuration in the log, or else the configuration in the snapshot record, if any. at is
+// the configuration's index.
 func latestConfiguration(log *storage.Log, state *storage.State) (c hraft.Configuration, at uint64, err error) {
 	record, err := snapshot.ReadRecord(state)
 	first := max(log.First(), 1)

@@ -16,19 +16,20 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// leaderSignals connects the goroutine of watchLeadership, and the callers of TransferLeadership, with the rest of a group.
-// It outlives a Raft instance, and needs no lock.
+// leaderSignals connects the watchLeadership goroutine and the callers of TransferLeadership with the rest of a Group. The
+// signals outlive each Raft instance, and need no lock.
 type leaderSignals struct {
-	epochChanged chan struct{} // capacity 1; tells watchLeadership that an epoch has ended, or may be announced
+	epochChanged chan struct{} // capacity 1; wakes watchLeadership when an epoch has ended or can be announced
 	transferring chan struct{} // capacity 1; full during a leadership transfer
-	gap          atomic.Int64  // written by watchLeadership; see Group.LeaderGap
+	gap          atomic.Int64  // nanoseconds, written by watchLeadership; see Group.LeaderGap
 }
 
-// watchLeadership keeps the group's Leadership in step with the Raft instance.
+// watchLeadership keeps the group's Leadership in sync with the Raft instance, and starts and ends epochs. An epoch is a period
+// in which this replica accepts proposals (see Leadership.Epoch).
 //
-// LeaderCh can drop transitions, so every wake-up rereads the whole state, and the term distinguishes regained
-// leadership from unbroken leadership. A new leader is announced only after a barrier of its own term is applied. By
-// then it has applied all earlier commits and knows the number of the next command.
+// The library's LeaderCh can drop transitions, so every wake-up rereads the whole state, and compares terms: a replica that led
+// in term 5 and leads in term 7 has lost the leadership in between. A new leader is announced only after a barrier of its own
+// term is applied. By then the leader has applied all earlier commits, and knows the number of the next command.
 func (inst *instance) watchLeadership() {
 	g := inst.group
 	leaderChanges := make(chan hraft.Observation, 1)
@@ -73,7 +74,7 @@ type leadershipWatch struct {
 	changedAt time.Time // when leader last changed
 	lostAt    time.Time // the last contact with the previous leader; zero if there was none
 
-	timerEnds time.Time // the latest end of the timer that updateElectionTimeout last restarted
+	timerEnds time.Time // the latest time at which the timer that updateElectionTimeout last restarted can fire
 }
 
 type prepared struct {
@@ -81,16 +82,16 @@ type prepared struct {
 	err  error
 }
 
-// poll compares Raft's state with the announced one, and prepares an epoch if this replica leads without one.
+// poll updates the announced Leadership from Raft's state, and prepares an epoch if this replica leads but has no epoch.
 func (w *leadershipWatch) poll() {
 	g, r := w.inst.group, w.inst.raft
 	term := r.CurrentTerm()
 	leads := r.State() == hraft.Leader
 	if r.CurrentTerm() != term {
-		leads = false // the term changed meanwhile; the next poll decides
+		leads = false // the term changed between the two reads; the next poll decides
 	}
 	if w.term != 0 && (!leads || w.term != term) {
-		// This replica has lost the leadership, even if it has regained it in a later term.
+		// This replica has lost the leadership of w.term. The epoch ends even if the replica leads again in a later term.
 		g.proposer.endEpoch(0, ErrNotLeader)
 		w.term = 0
 	}
@@ -102,7 +103,8 @@ func (w *leadershipWatch) poll() {
 	w.measureGap(membership.NodeOf(string(leader)))
 	epoch := g.announce(term, membership.NodeOf(string(leader)))
 	needsEpoch := leads && epoch == 0
-	// A fenced replica has a wrong view of its log, and waits for its Raft instance to be reopened.
+	// While reopening.fenced is set, the instance is about to be closed and may have a wrong view of the log, so no epoch may
+	// start.
 	if needsEpoch && !w.preparing && !w.backingOff && !g.reopening.fenced.Load() {
 		w.preparing = true
 		w.wg.Go(func() { w.prepare(term) })
@@ -127,12 +129,13 @@ func (w *leadershipWatch) measureGap(leader string) {
 	}
 }
 
-// LeaderGap returns how long this replica had no contact with a leader before it learned of the current one. It is 0
+// LeaderGap returns how long this replica had no contact with any leader before it learned of the current leader. The result is 0
 // until the replica has lost a leader.
 func (g *Group) LeaderGap() time.Duration { return time.Duration(g.leading.gap.Load()) }
 
-// prepare waits for the preconditions of an epoch: all earlier commands have completed, a barrier of this term is
-// applied, and a quorum's wall clocks are known. The wait for clocks is bounded. A witness hands over instead.
+// prepare waits for the preconditions of an epoch: all earlier commands have completed, a barrier of this term is applied, and a
+// quorum's wall clocks are known. The wait for the clocks is limited to a heartbeat timeout. A witness (see damage.go) cannot
+// serve, so it hands over the leadership instead.
 func (w *leadershipWatch) prepare(term uint64) {
 	g, ctx := w.inst.group, w.inst.ctx
 	g.node.peers.PollAll()
@@ -184,15 +187,15 @@ func (g *Group) notifyEpochEnded() {
 // Leadership returns this replica's current view of the leader.
 func (g *Group) Leadership() Leadership { return g.status.currentLeadership() }
 
-// announce updates the Leadership, wakes the watchers if it changed, and returns the current epoch. It reads the epoch
-// under g.status.mu, so that an epoch is never announced after it has ended.
+// announce updates the Leadership, wakes the watchers if the Leadership changed, and returns the current epoch. The epoch is read
+// under g.status.mu, so that an epoch that has ended is never announced.
 func (g *Group) announce(term uint64, leader string) (epoch uint64) {
 	g.status.mu.Lock()
 	defer g.status.mu.Unlock()
 	epoch = g.proposer.currentEpoch()
 	l := Leadership{Leader: epoch != 0, Term: term, Epoch: epoch, LeaderNode: leader}
 	if g.clock.opening.Load() {
-		// Until the timeline has the downtime, the leader would take expired messages for fresh ones.
+		// The timeline does not include the downtime yet, so the leader would treat expired messages as fresh.
 		l.Leader = false
 		l.Epoch = 0
 	}
@@ -200,9 +203,9 @@ func (g *Group) announce(term uint64, leader string) (epoch uint64) {
 	return epoch
 }
 
-// Watch calls fn with the current Leadership and then after each change, in order, on its own goroutine. Changes may be
-// coalesced, and fn may block. The stop function waits for a running fn and must not be called from it. Closing the
-// group also stops the watch, after a final call without a leader.
+// Watch calls fn with the current Leadership and then after each change, in order, on a dedicated goroutine. Changes may be
+// coalesced, and fn may block. The stop function waits for a running fn, so fn must not call stop. Closing the group also stops
+// the watch, after a final call that reports no leader.
 func (g *Group) Watch(fn func(Leadership)) (stop func()) {
 	w := &watcher{changed: make(chan struct{}, 1), stopped: make(chan struct{}), done: make(chan struct{})}
 	g.status.addWatcher(w)
@@ -252,9 +255,10 @@ func (w *watcher) stop() {
 	<-w.done
 }
 
-// TransferLeadership moves leadership to a node, and returns when that is done or after a few election timeouts. Queued
-// proposals fail with ErrNotLeader if the transfer succeeds, and continue if it fails. Concurrent transfers run one at
-// a time.
+// TransferLeadership moves the leadership to node, and returns when the transfer is done or after a few election timeouts. Queued
+// proposals fail with ErrNotLeader if the transfer succeeds, and continue if it fails. Concurrent transfers are serialized.
+//
+// The error is ErrNotLeader if this replica does not lead, and wraps ErrNotMember if node is not another voter.
 func (g *Group) TransferLeadership(ctx context.Context, node string) error {
 	select {
 	case g.leading.transferring <- struct{}{}:
@@ -271,8 +275,8 @@ func (g *Group) TransferLeadership(ctx context.Context, node string) error {
 	if i < 0 {
 		return fmt.Errorf("transfer leadership of group %d to %q: %w", g.id, node, ErrNotMember)
 	}
-	// Raft refuses commands during a transfer, so pause the proposer. Raft waits for at most two election timeouts, but
-	// a hung disk can make that longer.
+	// Raft refuses commands during a transfer, so pause the proposer. Raft aborts a transfer after two election timeouts, but a
+	// hung disk can delay that, so the transfer needs its own timeout.
 	ctx, cancel := context.WithTimeout(ctx, 4*g.cfg.HeartbeatTimeout+g.DiskAllowance())
 	defer cancel()
 	g.proposer.pause()
@@ -290,11 +294,11 @@ func (g *Group) TransferLeadership(ctx context.Context, node string) error {
 	return nil
 }
 
-// transferRetryInterval is how often a leadership transfer checks whether Raft has finished with the one before.
+// transferRetryInterval is how often a leadership transfer is retried while Raft is still busy with the previous transfer.
 const transferRetryInterval = 10 * time.Millisecond
 
-// transfer asks Raft to move leadership to a replica. Raft reports that a transfer has failed before it accepts the
-// next one, so transfer retries until it does or ctx ends.
+// transfer asks Raft to move the leadership to replica. Raft reports a failed transfer before it is ready for the next, so
+// transfer retries on ErrLeadershipTransferInProgress until ctx ends.
 func (inst *instance) transfer(ctx context.Context, replica string) error {
 	for {
 		err := inst.await(ctx, func() hraft.Future {
@@ -309,14 +313,16 @@ func (inst *instance) transfer(ctx context.Context, replica string) error {
 	}
 }
 
-// handOver transfers leadership before a shutdown, which saves the followers an election timeout.
+// handOver transfers the leadership to the best follower, if this replica leads. Before a shutdown, for example, that saves the
+// followers an election timeout.
 func (g *Group) handOver(ctx context.Context) {
 	inst := g.instance()
 	if inst == nil || inst.raft.State() != hraft.Leader || ctx.Err() != nil {
 		return
 	}
-	// Prefer followers that respond, then those that are not drained, then few stalls, and then the longest log, which
-	// holds every committed entry. Reports lag slightly, but Raft updates the target before it hands over.
+	// Rank the followers by these criteria, most important first: responds to RPCs, is not drained, has few stalls, has the
+	// longest log. The longest log holds every committed entry. Reports lag slightly, but Raft brings the target up to date
+	// before the transfer.
 	eligible := slices.DeleteFunc(g.Reports(), func(r Report) bool { return !r.canTakeOver() })
 	slices.SortStableFunc(eligible, func(a, b Report) int { return cmp.Compare(b.LastIndex, a.LastIndex) })
 	roster := g.node.roster.current()
@@ -328,7 +334,8 @@ func (g *Group) handOver(ctx context.Context) {
 	for _, r := range eligible {
 		switch {
 		case !inst.trans.Responds(r.Replica):
-			// A failed node counts as live for longer than it takes to replace it as the leader. Trying it costs a timeout.
+			// Try this node last, because a failed attempt costs a timeout. The node may be the failed leader that this replica
+			// has just replaced, which can still count as live.
 			silent = append(silent, r)
 		case !g.shouldLead(r.Node):
 			drained = append(drained, r)

@@ -15,25 +15,29 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// Formation identifies one life of a cluster: from its first start, a recovery or a restore, until the next.
+// Formation identifies one lifetime of a cluster. The cluster's first start creates a formation, and so does each recovery or
+// restore.
 type Formation struct {
 	ID string
 	// Generation is 0 for a cluster that formed from empty directories. Otherwise it is the formation's first term,
 	// which is higher for a later recovery or restore.
 	Generation uint64
-	// Predecessors holds the IDs of the formations that this one was recovered from, oldest first. A restored cluster
-	// has none, because the original may still be in use. It must not be modified.
+	// Predecessors holds the IDs of the formations that this formation was recovered from, oldest first. A restored cluster has
+	// no predecessors, because the original cluster may still be in use. Callers must not modify the slice.
 	Predecessors []string
 }
 
-// Formation returns the formation that this node belongs to. The ID is empty until it has formed or joined a cluster.
+// Formation returns the formation that this node belongs to. The ID is empty until the node has formed or joined a cluster.
 func (n *Node) Formation() Formation {
 	m := n.record().Membership
 	return Formation{ID: m.Formation, Generation: m.Generation, Predecessors: m.Predecessors}
 }
 
-// lineage applies the rules for formations that meet to the statuses that a node receives. They are explained in
-// internal/membership/lineage.go.
+// lineage decides what this node does when a peer's status belongs to another formation. That happens when, for example, a is
+// recovered while b and c are down, and b later returns with its old data. Both formations could accept messages, so the
+// superseded node (here b) must yield: a node with data is fenced, and a node without data joins the winner.
+//
+// The rules that choose the winner are explained in internal/membership/lineage.go.
 type lineage struct{ node *Node }
 
 var errOtherFormation = errors.New("its data directory belongs to another cluster with the same name, or to this " +
@@ -44,27 +48,29 @@ var (
 	errNewCluster = errors.New("it serves in another cluster, which has formed from empty data directories")
 )
 
-// handlePeerStatus handles the status of a peer. It returns an error if the status must not count for anything else.
+// handlePeerStatus compares the formation in a peer's status with this node's formation, and may fence this node or move it to
+// the peer's formation. After an error, the caller must ignore the rest of the status.
 func (l lineage) handlePeerStatus(s *membership.NodeStatus) error {
 	n := l.node
 	own := n.record().Membership
 	theirs := s.Membership
 	switch {
 	case !theirs.Member():
-		// The peer has no formation that could conflict, and forming a cluster needs its status.
+		// The peer has no formation that could conflict, and Node.form needs the peer's status to form a cluster.
 		return nil
 	case theirs.Pending && !s.Excluded:
-		// The peer's recovery may still be abandoned, so this node must neither join it nor yield to it. An
-		// abandoned recovery stays pending, but is also excluded, and the later cases handle that.
+		// The peer's recovery may still be abandoned, so this node must neither join the peer nor yield to it. After a recovery
+		// is abandoned, the peer is both Pending and Excluded, which the later cases handle.
 		return errPending
 	case !own.Member() && s.Excluded:
-		// This node must not join a formation on the word of an excluded directory.
+		// This node must not join a formation based on the status of an excluded directory.
 		return errOtherFormation
 	case !own.Member():
 		// Node.form decides whether this node joins the peer's formation.
 		return nil
 	case theirs.Formation == own.Formation && own.NoPeerJoined:
-		// The first peer has joined this recovered node, which now ranks higher against rivals; see Supersedes.
+		// The first peer has joined this recovered node, so the formation ranks higher against competing recoveries; see
+		// Membership.Supersedes.
 		return n.updateRecord(func(r *journal.Record) { r.Membership.NoPeerJoined = false })
 	case theirs.Formation == own.Formation:
 		return nil
@@ -72,48 +78,50 @@ func (l lineage) handlePeerStatus(s *membership.NodeStatus) error {
 	// The peer belongs to another formation. Decide whether this node yields.
 	switch {
 	case s.Excluded || l.rejectsFormation(theirs):
-		// Neither an excluded directory nor a recovery of a former member may fence this node.
+		// This node must not be fenced by an excluded directory, or by a formation that was recovered from a former member.
 	case s.Serving && s.Disowns:
-		// Disowns is the peer's result of disowns for this node: this node's formation was recovered from a member that
-		// the original cluster had removed or replaced. And the original has a leader.
+		// The peer's rejectsFormation has rejected this node's formation, because that formation was recovered from a member that
+		// the original cluster had removed or replaced. The original cluster also has a leader, so this node yields.
 		n.exclude(fmt.Sprintf("this data directory belongs to a cluster that was recovered from a removed or replaced member, "+
 			"and the original cluster is still serving (reported by node %s); %s", membership.NodeOf(s.Self), fenceRemedy))
 	case s.Serving && own.Pending && own.Succeeds(theirs):
 		// The original cluster has a leader, which may have accepted messages that this directory lacks.
 		l.abandon(s)
 	case s.Serving && own.Pending && theirs.Generation == 0 && l.claimed(s):
-		// Once confirmed, this node would fence a cluster that may have accepted messages. The operator must choose
-		// which data to keep, and awaitPeers keeps this node pending while the error lasts.
+		// If this node confirmed its recovery, it would fence a cluster that may have accepted messages. The operator must choose
+		// which data to keep. Until then, the error makes awaitPeers keep this node pending.
 		n.setProblem("this node was recovered, but other members serve in a cluster that has formed from empty data directories; " +
 			"this node waits; to keep its data, stop them, move their data directories away and start them again; " +
 			"to keep theirs, move this data directory away")
 		return errNewCluster
 	case !theirs.Supersedes(own, l.claimed(s)):
-		// This node stays. If the peer has to yield, it finds that out from this node's status.
+		// This node is not superseded. If the peer has to yield, the peer learns that from this node's status.
 	case hasData(n.cfg.Store):
-		// This node is superseded. It may hold messages that the winner lacks, so it stops and retains its files.
+		// This node is superseded, but may hold messages that the winning formation lacks. Stop, and keep the files.
 		n.exclude(fenceReason(own, s))
 	case s.Roster != nil && membership.Staying(*s.Roster, n.Name()):
-		// This node is superseded, has nothing to lose, and is a member of the winner.
+		// This node is superseded, has no data to lose, and is listed in the winning formation's Roster.
 		return l.follow(own, s)
 	case s.Roster != nil:
-		// This node is superseded, and the winner has no place for it.
+		// This node is superseded, and is missing from the winning formation's Roster or is leaving.
 		n.exclude(fenceReason(own, s))
 	}
 	// A request carries no Roster, so a superseded node without data decides only when it gets a response.
 	return errOtherFormation
 }
 
-// rejectsFormation reports whether another formation was recovered from a directory that this node knows to be removed or replaced.
+// rejectsFormation reports whether the formation in theirs was recovered from a directory that this node knows was removed or
+// replaced.
 func (l lineage) rejectsFormation(theirs membership.Membership) bool {
 	rec := l.node.record()
 	formation, s, ok := theirs.Fork(rec.Membership)
-	// Configuration indexes are comparable only within one formation, so only the recovered one can show a replacement.
+	// Configuration indexes are comparable only within a formation. ReplacedIn therefore applies only if this node belongs to the
+	// formation that was recovered.
 	return ok && (s.RemovedIn(rec.Roster) || (formation == rec.Membership.Formation && s.ReplacedIn(rosterConfiguration(l.node.cfg.Store))))
 }
 
-// rosterConfiguration returns the latest configuration of membership.RosterGroup and its index, or zero values if it
-// cannot be read. It does not need the group to be open.
+// rosterConfiguration returns the latest configuration of membership.RosterGroup and its index, or zero values if the
+// configuration cannot be read. The group does not have to be open.
 func rosterConfiguration(store *storage.Store) (hraft.Configuration, uint64) {
 	if slices.Contains(store.Groups(), membership.RosterGroup) {
 		if state, err := store.State(membership.RosterGroup); err == nil {
@@ -125,7 +133,8 @@ func rosterConfiguration(store *storage.Store) (hraft.Configuration, uint64) {
 	return hraft.Configuration{}, 0
 }
 
-// abandon excludes a recovered directory in favor of the predecessor in s, unless confirm was first.
+// abandon cancels a pending recovery and excludes this directory, because s shows that a predecessor is still serving. It does
+// nothing if confirm has already run.
 func (l lineage) abandon(s *membership.NodeStatus) {
 	n := l.node
 	n.roster.writeMu.Lock()
@@ -140,12 +149,13 @@ func (l lineage) abandon(s *membership.NodeStatus) {
 		"(reported by node %s), so the recovery is abandoned; %s", membership.NodeOf(s.Self), abandonRemedy))
 }
 
-// One group with a leader is enough to abandon a recovery, because it may have accepted messages. The directory can
-// still hold the only copy of another group.
+// abandonRemedy tells the operator what to do after an abandoned recovery. A single group with a leader is enough to abandon a
+// recovery, because that leader may have accepted messages. The recovered directory can therefore still hold the only copy of
+// another group.
 const abandonRemedy = "if `posthouse cluster status` there shows a leader for every group, move this directory away and start " +
 	"the node with an empty one; otherwise keep the directory, stop all members, and repeat the recovery with new exports of their shards"
 
-// confirm ends the pending state of a recovered directory, unless abandon was first.
+// confirm ends the pending state of a recovered directory, unless abandon has already run.
 func (l lineage) confirm() error {
 	n := l.node
 	n.roster.writeMu.Lock()
@@ -160,14 +170,14 @@ func (l lineage) confirm() error {
 	})
 }
 
-// contacted handles a request from a member of another formation. Anyone can send one unless the connection is
-// authenticated, so it otherwise only makes this node poll the sender's address.
+// contacted handles a status request from a member of another formation. On an unauthenticated connection anyone could forge the
+// request, so the request can then only trigger a poll of the sender's address.
 func (l lineage) contacted(request *membership.NodeStatus) {
 	n := l.node
 	if n.cfg.Authenticated {
 		_ = l.handlePeerStatus(request) // this node may be unable to reach the sender
 	}
-	// If the sender claims to supersede this node, a response from its address settles that without delay.
+	// If the sender claims to supersede this node, poll the sender's address to verify the claim without delay.
 	if !request.Excluded && n.excluded.Err() == nil && request.Membership.Supersedes(n.record().Membership, false) {
 		n.peers.PollNow(membership.NodeOf(request.Self))
 	}
@@ -198,7 +208,7 @@ func fenceReason(own membership.Membership, s *membership.NodeStatus) string {
 const fenceRemedy = "the directory is unchanged, and may hold messages that the cluster lacks; " +
 	"to rejoin, move it away and start the node with an empty one"
 
-// hasData reports whether any group has entries or a state, or may have had some.
+// hasData reports whether any group has log entries or a state. A damaged or unreadable group counts as having data.
 func hasData(store *storage.Store) bool {
 	return slices.ContainsFunc(store.Groups(), func(id uint32) bool {
 		if id >= journal.FirstReservedGroup {
@@ -209,8 +219,8 @@ func hasData(store *storage.Store) bool {
 	})
 }
 
-// follow moves a directory without data from the formation old to that of s. Entries of the old formation that arrive
-// meanwhile are harmless: the new leaders' logs start far beyond them, so snapshots replace them.
+// follow moves a directory without data from the formation old to the formation of s. Entries of the old formation that arrive
+// meanwhile are harmless: the new leaders' logs start at far higher indexes, so a snapshot replaces those entries.
 func (l lineage) follow(old membership.Membership, s *membership.NodeStatus) error {
 	n := l.node
 	n.roster.writeMu.Lock()
@@ -232,10 +242,12 @@ func (l lineage) follow(old membership.Membership, s *membership.NodeStatus) err
 	return nil
 }
 
-// awaitPeers delays the start of a replica until each peer has been polled, so that two old members that return
-// together are fenced before they elect a leader. It waits at most liveTimeout, and not at all if the group has a leader.
-// A pending node also listens for strangers (see unlisted_caller.go). It waits for as long as one from a predecessor calls, or
-// a peer serves in a cluster that has formed from empty directories. It then confirms its recovery.
+// awaitPeers delays the start of a replica until each peer has been polled. Otherwise two old members that return together could
+// elect a leader before they are fenced. The wait lasts at most liveTimeout, and is skipped if the group has a leader.
+//
+// A pending node then also listens for unlisted callers (see unlisted_caller.go). The node keeps waiting while an unlisted member
+// of a predecessor calls, or while a peer serves in a cluster that has formed from empty directories. Finally, awaitPeers
+// confirms the recovery.
 func (l lineage) awaitPeers(g *Group) error {
 	ctx, cancel := context.WithTimeout(g.ctx, g.cfg.liveTimeout())
 	defer cancel()

@@ -5,12 +5,12 @@ import (
 	"time"
 )
 
-// logRepeatInterval is the minimum time between two equal messages that pass a logLimiter. The Raft library logs every
-// failed RPC to a dead peer.
+// logRepeatInterval is the minimum time between two identical messages that a logLimiter allows. The limit is needed because the
+// Raft library logs every failed RPC to a dead peer.
 const logRepeatInterval = 10 * time.Second
 
-// logLimiter tracks when each message was last logged. There are only a few dozen messages. The zero value is
-// ready to use.
+// logLimiter rate-limits repeated log messages. Entries are never evicted, because there are only a few dozen distinct messages.
+// The zero value is ready to use.
 type logLimiter struct {
 	mu sync.Mutex
 	at map[string]*logHistory
@@ -21,8 +21,8 @@ type logHistory struct {
 	suppressed int
 }
 
-// allow reports whether msg may be logged at now. If so, it also returns how often it has refused msg since the last
-// time.
+// allow reports whether msg may be logged at now. If so, suppressed is the number of times that msg was dropped since it was last
+// logged.
 func (s *logLimiter) allow(msg string, now time.Time) (suppressed int, ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -14,8 +14,8 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// libraryFaults maps the Raft library's messages about faults that nothing else reports to warnings of our own. Failures
-// to write or read the log are not listed, because they end the process with their own message.
+// libraryFaults maps messages of the Raft library to the warnings that replace them. Only faults that nothing else reports are
+// listed. Failures to write or read the log are omitted, because those end the process with a separate message.
 var libraryFaults = map[string]string{
 	"failed to list snapshots":             "cannot read the snapshot record",
 	"failed to open snapshot":              "cannot read the snapshot record",

@@ -14,23 +14,25 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Each leader moves its group's configuration towards the Roster. This file collects what the leader knows, and takes
-// the steps that membership.GroupView chooses. It also ends a replica that was removed.
+// Each leader changes its group's Raft configuration to match the Roster. This file collects what the leader knows into a
+// membership.GroupView, and executes the steps that the GroupView chooses. The file also stops or discards a local replica that
+// its group has removed.
 
 // configTimeout bounds the wait for a configuration change, which may still commit later.
 const configTimeout = 10 * time.Second
 
-// manageMembers takes the steps that are possible, if this replica leads. It is called every reportInterval.
+// manageMembers executes all configuration changes that are currently possible, if this replica leads. It is called every
+// reportInterval.
 func (inst *instance) manageMembers() {
 	g := inst.group
-	minIndex := inst.caughtUpIndex() // followers sample too, so that a new leader has a history
+	minIndex := inst.caughtUpIndex() // followers sample the commit index too, so that a new leader has a history
 	g.catchUp.promotionIndex.Store(minIndex)
 	for l := g.Leadership(); l.Leader; {
 		v := g.view(l.Term, minIndex, g.node.peers.Statuses())
 		c, ok := v.NextStep()
-		// Removing a replica that seems to be live could cost the quorum, so decide that step again.
+		// Removing a live replica could cost the quorum, so choose the step again from fresh statuses.
 		if ok && c.Kind == membership.RemoveServer && v.Candidates[membership.NodeOf(c.Server)].Server == c.Server {
-			// The voters that remain must be up now, and a node still counts as live for a moment after it has failed.
+			// The remaining voters must really be up, but a cached status shows a node as live for a moment after a failure.
 			c, ok = g.view(l.Term, minIndex, g.node.peers.Refresh(inst.ctx)).NextStep()
 		}
 		if !ok || l != g.Leadership() {
@@ -73,7 +75,8 @@ func (g *Group) view(term, minIndex uint64, peers []*membership.NodeStatus) memb
 	rec := g.node.record()
 	_, _, config := g.fsm.current()
 	v := membership.GroupView{Group: g.id, Roster: rec.Roster, Members: g.Members(), Config: config.index, MinIndex: minIndex}
-	// Moving replicas to new members is the remedy for full disks, so those must not prevent a move or a replacement.
+	// Moving replicas to new members is the remedy for full disks. With a Placement, a full disk must therefore not block a move
+	// or a replacement.
 	hasSpace := func(level storage.SpaceLevel) bool {
 		return level < storage.SpaceFull || rec.Roster.Placement != nil
 	}
@@ -91,7 +94,7 @@ func (g *Group) view(term, minIndex uint64, peers []*membership.NodeStatus) memb
 			Current: gs.Term == term && s.RosterVersion == v.Roster.Version,
 		}
 		for _, other := range g.node.allGroups() {
-			// A group that the peer has not opened counts as empty, and so as both copying and joining.
+			// A group that the peer has not opened gets an empty status, so the peer counts as both Copying and Joining.
 			r := cmp.Or(s.Group(other.id), &membership.GroupStatus{})
 			isBehind := r.Last < max(other.catchUp.promotionIndex.Load(), 1)
 			votes := slices.Contains(r.Members, r.Replica) && !slices.Contains(r.Nonvoters, r.Replica)
@@ -103,7 +106,7 @@ func (g *Group) view(term, minIndex uint64, peers []*membership.NodeStatus) memb
 	return v
 }
 
-// MemberAt returns the index of the latest committed configuration known to include this replica, or 0.
+// memberAt returns the index of the latest committed configuration known to include this replica, or 0.
 func (g *Group) memberAt() uint64 {
 	rec, self := g.node.record(), g.Replica()
 	var at uint64
@@ -120,8 +123,8 @@ func (g *Group) memberAt() uint64 {
 	return at
 }
 
-// superseded reports whether a peer has committed a configuration after index at in which another directory has this
-// node's name. This node must then stop altogether, because its router would compete with the member's for the name.
+// superseded reports whether a peer has committed a configuration, at an index above at, in which another directory has this
+// node's name. The whole node must then stop, because its router would compete with the new member's router for the name.
 func (g *Group) superseded(at uint64) bool {
 	successor := func(replica string) bool {
 		return membership.NodeOf(replica) == g.node.Name() && membership.DirectoryOf(replica) != g.node.self
@@ -134,8 +137,9 @@ func (g *Group) superseded(at uint64) bool {
 	return false
 }
 
-// checkMember persists this replica's membership, and ends the replica if its own or a live peer's committed
-// configuration has removed it. Raft does not notify a removed follower, which would request pre-votes forever.
+// checkMember persists this replica's membership, and stops or discards the replica if a committed configuration, local or on a
+// live peer, has removed it. The check is needed because Raft does not notify a removed follower, which would request pre-votes
+// forever.
 func (n *Node) checkMember(g *Group) {
 	self, at := g.Replica(), g.memberAt()
 	if at != 0 && g.superseded(at) {
@@ -159,7 +163,7 @@ func (n *Node) checkMember(g *Group) {
 			return
 		}
 	}
-	// Only a configuration after index at proves a removal. An earlier one may precede this replica's addition.
+	// Only a configuration with an index above at proves a removal. An earlier configuration may precede this replica's addition.
 	removedAt, reporter := uint64(0), ""
 	if _, _, c := g.fsm.current(); c.index > at && !c.has(self) {
 		removedAt, reporter = c.index, n.Name()
@@ -169,7 +173,7 @@ func (n *Node) checkMember(g *Group) {
 			removedAt, reporter = gs.Config, membership.NodeOf(s.Self)
 		}
 	}
-	if removedAt == 0 || g.Replica() != self { // the leader removes the previous generation after a reseed
+	if removedAt == 0 || g.Replica() != self { // after a reseed, the leader is expected to remove the old ID
 		return
 	}
 	if n.mayHaveMoved(g.id) {
@@ -188,14 +192,15 @@ func (n *Node) checkMember(g *Group) {
 	g.remove(reason)
 }
 
-// mayHaveMoved reports whether a move can explain why a group has removed this node's replica. Otherwise the whole
-// directory is leaving or was replaced, and retains its files.
+// mayHaveMoved reports whether a move can explain why a group has removed this node's replica, which is then discarded. Otherwise
+// the whole directory is leaving or was replaced, and its files are kept.
 func (n *Node) mayHaveMoved(group uint32) bool {
 	roster := n.roster.current()
 	if membership.Placed(roster, group) {
 		return true
 	}
-	// This node may not have the Roster with the move yet, or may have missed a move away and back while it was down.
+	// This node may not have received the Roster with the move yet. Or the replica may have moved away and back while this node
+	// was down.
 	first := n.group(membership.RosterGroup)
 	isMember := first != nil && first.Err() == nil && membership.Staying(roster, n.Name())
 	return group != membership.RosterGroup && isMember

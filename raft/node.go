@@ -23,12 +23,12 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// Node runs this process's replicas of all groups in a cluster. It is safe for concurrent use.
+// Node runs this process's replicas of all groups in a cluster. A Node is safe for concurrent use.
 type Node struct {
 	cfg             Config
-	self            string // name/directory id
+	self            string // "name/directory ID"
 	incarnation     membership.Incarnation
-	names           []string // all configured nodes including this one, sorted
+	names           []string // the names of all configured nodes, including this node, sorted
 	logger          *slog.Logger
 	logLimiter      logLimiter // for messages that all groups would log at once
 	metrics         *metrics
@@ -39,16 +39,16 @@ type Node struct {
 	peers           *peerset.Set
 	roster          *rosterStore
 	unlistedCallers *unlistedCallers
-	wg              sync.WaitGroup // control, watchdog
+	wg              sync.WaitGroup // the goroutines that start launches
 	mux             *stream.Mux    // nil without a listener
-	control         *stream.Set    // accepted control connections, and the streams of cuts
+	control         *stream.Set    // accepted control connections, and the streams of Node.Cut
 	formed          chan struct{}
 	wake            chan struct{} // capacity 1; wakes maintainMembership
 
 	incoming atomic.Int64 // estimated bytes of the snapshots that are being received
 
 	openMu     sync.Mutex    // serializes Group and Close
-	journaling chan struct{} // capacity 1; full during a journal write; a mutex would stop simulated time on a slow disk
+	journaling chan struct{} // A lock for journal writes, with capacity 1. Waiting for a mutex would stop simulated time on a slow disk.
 	journal    *journal.Journal
 
 	mu         sync.Mutex
@@ -64,9 +64,9 @@ type Node struct {
 	done       chan struct{} // closed when Close has finished
 }
 
-// Open starts a Node. It listens, contacts its peers and, if the data directory is empty, forms or joins the cluster.
-// It does not wait for a quorum. There is no bootstrap command: a cluster forms when all configured peers are in
-// contact and none has been in a cluster before.
+// Open starts a Node, which listens, contacts its peers and, if the data directory is empty, forms or joins the cluster. Open
+// does not wait for a quorum. There is no bootstrap command: a cluster forms when all configured peers are in contact and none
+// has been in a cluster before.
 func Open(cfg Config) (*Node, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -144,12 +144,13 @@ func (n *Node) start() {
 	n.wg.Go(func() { tick.Every(n.ctx, reportInterval, n.roster.reconcile) })
 }
 
-// routeAndAdmit is route, with calls of Config.VerifyName before and of Config.Admit before the connection is served.
-// Admit is called only for the connections of members.
+// routeAndAdmit wraps route. It calls Config.VerifyName before routing a connection, and Config.Admit before serving the
+// connection. Admit is called only for the connections of members.
 func (n *Node) routeAndAdmit(c net.Conn, p stream.Preamble) (func(net.Conn), stream.Response) {
 	if n.cfg.VerifyName != nil {
 		if err := n.cfg.VerifyName(c, membership.NodeOf(p.From)); err != nil {
-			// A stranger (see unlisted_caller.go) that is refused here never reaches respond, so notice its poll now.
+			// An unlisted caller (see unlisted_caller.go) that is refused here never reaches Node.respond, so handle its poll
+			// here.
 			pollsThisNode := p.Kind == stream.KindControl && p.Cluster == n.cfg.Store.Identity().Cluster && p.To == n.Name()
 			if errors.Is(err, ErrUnlisted) && pollsThisNode {
 				return nil, stream.Refuse(stream.StatusRefused, cmp.Or(n.unlistedCallers.handleCall(p.From, p.Formation), err.Error()))
@@ -167,8 +168,9 @@ func (n *Node) routeAndAdmit(c net.Conn, p stream.Preamble) (func(net.Conn), str
 	}, a
 }
 
-// Group starts this node's replica of a group, after calling sm.Restore. The ID must be below 0xFFFFFF00 and not be
-// open already. The replica runs once the cluster has formed. All nodes must start the same groups.
+// Group calls sm.Restore, and starts this node's replica of a group. The ID must be below 0xFFFFFF00, and the group must not be
+// open already. The replica runs once the cluster has formed. All nodes must start the same groups. After Close, Group returns
+// ErrClosed.
 func (n *Node) Group(id uint32, sm StateMachine) (*Group, error) {
 	if id >= journal.FirstReservedGroup {
 		return nil, fmt.Errorf("open group %d: ids from %d on are reserved", id, uint32(journal.FirstReservedGroup))
@@ -192,7 +194,7 @@ func (n *Node) Group(id uint32, sm StateMachine) (*Group, error) {
 	n.mu.Lock()
 	n.groups[id] = g
 	n.mu.Unlock()
-	if err := context.Cause(n.excluded); err != nil && g.Err() == nil { // exclude may have missed the group
+	if err := context.Cause(n.excluded); err != nil && g.Err() == nil { // a concurrent exclude may have missed g
 		g.fail(err)
 	}
 	g.start()
@@ -208,15 +210,15 @@ func (n *Node) Name() string { return membership.NodeOf(n.self) }
 // Formed returns a channel that is closed once this node has formed or joined a cluster.
 func (n *Node) Formed() <-chan struct{} { return n.formed }
 
-// JoinStatus describes what a node waits for before it is part of a cluster.
+// JoinStatus describes why a node has not yet formed or joined a cluster.
 type JoinStatus struct {
-	Unlisted       bool     // the cluster exists, and this node waits to be added to its Roster
+	Unlisted       bool     // the cluster exists, and this node waits to be added to the Roster
 	WaitingFor     []string // configured nodes that are unreachable; a new cluster needs all of them
-	UnlistedCaller string   // a member of an existing cluster that has contacted this node, and is not configured; or ""
+	UnlistedCaller string   // A member of an existing cluster that has contacted this node but is not in Config.Peers, or "".
 	Problem        string   // a condition that the operator must fix, or ""
 }
 
-// JoinStatus returns the zero value once Formed is closed. It does not block.
+// JoinStatus returns what this node is waiting for, or the zero value once Formed is closed. It does not block.
 func (n *Node) JoinStatus() (s JoinStatus) {
 	if n.record().Membership.Member() {
 		return s
@@ -236,7 +238,8 @@ func (n *Node) JoinStatus() (s JoinStatus) {
 	return s
 }
 
-// exclude stops all replicas, now and at every later start, and cancels Excluded. The reason names the remedy.
+// exclude permanently stops all replicas, including after a restart, and cancels Excluded. reason must tell the operator the
+// remedy.
 func (n *Node) exclude(reason string) {
 	if n.excluded.Err() != nil {
 		return
@@ -250,9 +253,9 @@ func (n *Node) exclude(reason string) {
 	}
 }
 
-// Close hands over leadership where possible, completes all proposals, stops the groups and waits for their goroutines.
-// If ctx ends while a write is waiting for disk space, Close returns an error and leaves the data as a crash would.
-// Later calls return nil.
+// Close hands over leadership where possible, completes all proposals, stops the groups and waits for their goroutines. If ctx
+// ends while a write is waiting for disk space, Close returns an error and leaves the data as a crash would. Later calls wait for
+// the first call, and return nil.
 func (n *Node) Close(ctx context.Context) error {
 	n.openMu.Lock()
 	n.mu.Lock()
@@ -275,8 +278,8 @@ func (n *Node) Close(ctx context.Context) error {
 		return nil
 	case <-ctx.Done():
 	}
-	// ctx has ended, which only cuts the handover short. Keep waiting for the groups, unless a write that waits for
-	// disk space could block them forever.
+	// The end of ctx only aborts the handover. Keep waiting for the groups to stop, unless a write is waiting for disk space,
+	// which could take forever.
 	ticker := time.NewTicker(closeInterval)
 	defer ticker.Stop()
 	for {
@@ -365,10 +368,11 @@ func (n *Node) updateRecord(change func(r *journal.Record)) error {
 	return nil
 }
 
-// maintainMembership advances formation, adopts a committed Roster and checks for removal whenever a peer's status arrives.
+// maintainMembership advances cluster formation, adopts a committed Roster and checks for removed replicas. It runs a round
+// whenever a peer's status arrives, and at least every reportInterval.
 func (n *Node) maintainMembership() {
 	for {
-		// Take the channel first, so that a status that arrives during the checks causes another round.
+		// Get the channel before the checks, so that a status that arrives during the checks causes another round.
 		changed := n.peers.Changed()
 		if err := errors.Join(n.form(), n.roster.adoptCommitted()); err != nil {
 			n.logger.Error("cannot persist the cluster membership", "error", err)
@@ -380,7 +384,7 @@ func (n *Node) maintainMembership() {
 		case <-n.ctx.Done():
 			return
 		case <-changed:
-		case <-n.wake: // a local replica has applied a configuration, which may have removed it
+		case <-n.wake: // a local replica has applied a configuration, which may remove that replica
 		case <-time.After(tick.Until(reportInterval)):
 		}
 	}

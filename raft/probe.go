@@ -11,9 +11,9 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/stream"
 )
 
-// OccupiedPeers returns the names of the peers that respond and whose data directory belongs to a cluster or was restored
-// from a backup. A restored node cannot form a cluster with them. self and cluster are the name and the cluster ID of a node
-// that is not running. The requests have no effect on the peers.
+// OccupiedPeers returns the names of the responding peers whose data directory belongs to a cluster or was restored from a
+// backup. A restored node cannot form a cluster with such peers. self and cluster are the name and the cluster ID of the local
+// node, which is not running. The requests have no effect on the peers, and time out after 5 s.
 func OccupiedPeers(ctx context.Context, cluster, self string, peers []Peer, dial func(context.Context, Peer) (net.Conn, error)) []string {
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()

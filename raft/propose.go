@@ -12,19 +12,27 @@ import (
 // enqueueTimeout is how long a command waits for Raft's main loop before it is refused.
 const enqueueTimeout = 5 * time.Second
 
-// proposer submits a group's commands to Raft in order, at most MaxInFlight at a time, and completes them in the same
-// order. It bounds the queue by count and bytes, because Raft buffers without limit while the followers' disks are
-// stalled.
+// proposer submits a group's commands to Raft in order, at most Config.MaxInFlight at a time, and completes the commands in the
+// same order. The queue is bounded by count and bytes, because Raft itself buffers without limit while the followers' disks are
+// stalled. A command passes through four steps:
+//
+//  1. enqueue appends the command to the queue.
+//  2. submit numbers the command and passes it to Raft.
+//  3. settle records the outcome. A failure ends the epoch.
+//  4. complete removes the command and runs its callback.
+//
+// For example, with five commands queued and MaxInFlight 2, commands 1 and 2 are in flight. If command 1 fails, commands 3 to 5
+// fail with ErrVoid and never reach Raft, while command 2 waits for its outcome from Raft.
 type proposer struct {
 	group *Group
 
 	mu        sync.Mutex
 	changed   *sync.Cond
 	queue     []*proposal // proposals that have not completed, oldest first
-	sent      int         // how many of them were submitted to Raft
+	sent      int         // queue[:sent] has been submitted to Raft
 	bytes     int
 	epoch     uint64 // the current epoch, or 0
-	lastEpoch uint64 // the most recent epoch
+	lastEpoch uint64 // the most recent epoch, even if it has ended
 	term      uint64 // the Raft term of the epoch
 	n         uint64 // commands submitted in that term
 	paused    int    // nothing is submitted while this is positive
@@ -48,12 +56,13 @@ func newProposer(g *Group) *proposer {
 	return p
 }
 
-// Propose queues a command as the next one in epoch (see Leadership.Epoch). It does not block. The caller must never
-// modify data, because the log caches it.
+// Propose queues data as the next command of epoch (see Leadership.Epoch). It does not block. The caller must never modify data,
+// because the log caches the slice.
 //
-// done is called exactly once and must not block. If the command is refused immediately, it runs before Propose
-// returns; otherwise it runs on the group's goroutine, in proposal order. result is the value returned by
-// StateMachine.Apply. Any error other than ErrNotLeader, ErrOverloaded and ErrVoid means that the outcome is unknown.
+// done is called exactly once and must not block. If the command is refused immediately, done runs before Propose returns.
+// Otherwise done runs on the group's goroutine, in proposal order. result is the value returned by StateMachine.Apply.
+// ErrNotLeader, ErrOverloaded and ErrVoid mean that the command will never be applied. After any other error the outcome is
+// unknown.
 func (g *Group) Propose(epoch uint64, data []byte, done func(result any, err error)) {
 	if err := g.proposer.enqueue(&proposal{epoch: epoch, data: data, done: done}); err != nil {
 		done(nil, err)
@@ -68,7 +77,7 @@ func (p *proposer) enqueue(x *proposal) error {
 		return ErrNotLeader
 	case len(p.queue) >= maxProposals,
 		p.bytes+len(x.data) > p.group.cfg.MaxProposalBytes && p.bytes > 0:
-		// An empty queue accepts a command of any size, which could otherwise never be proposed.
+		// An empty queue accepts a command of any size. Otherwise a command above MaxProposalBytes could never be proposed.
 		p.group.counts.overloaded.Add(1)
 		return ErrOverloaded
 	}
@@ -92,7 +101,6 @@ func (p *proposer) submit() {
 			p.settle(x, nil, ErrNotLeader)
 			continue
 		}
-		// This blocks for at most enqueueTimeout.
 		f := inst.raft.ApplyLog(hraft.Log{Data: x.data, Extensions: env.append(nil)}, enqueueTimeout)
 		go func() {
 			if err := f.Error(); err != nil {
@@ -120,8 +128,8 @@ func (p *proposer) next() (*proposal, envelope, bool) {
 		if p.closed && p.sent == len(p.queue) {
 			return nil, envelope{}, false
 		}
-		// A settled command that was not sent belongs to an epoch that has ended. It must not reach Raft, and the
-		// commands behind it wait until complete has removed it.
+		// A command that was settled before being sent belongs to an ended epoch, and must not reach Raft. Later commands wait
+		// until complete has removed that command.
 		if p.paused == 0 && p.sent < len(p.queue) && p.sent < p.maxInFlight() && !p.queue[p.sent].settled {
 			x := p.queue[p.sent]
 			p.sent++
@@ -134,13 +142,14 @@ func (p *proposer) next() (*proposal, envelope, bool) {
 
 func (p *proposer) maxInFlight() int {
 	if p.group.DiskAllowance() > 0 {
-		// A second command would block Raft's main goroutine, and so VerifyLeader, until the first is synced.
+		// The disks are slow. A second command would block Raft's main goroutine, and therefore VerifyLeader, until the first
+		// command is synced.
 		return 1
 	}
 	return p.group.cfg.MaxInFlight
 }
 
-// settle records the outcome of a command. A failure ends the epoch, because later commands may depend on this one.
+// settle records the outcome of x. A failure ends the epoch, because later commands may depend on x.
 func (p *proposer) settle(x *proposal, result any, err error) {
 	if err != nil {
 		p.endEpoch(x.epoch, ErrVoid)
@@ -159,7 +168,7 @@ func (p *proposer) settle(x *proposal, result any, err error) {
 func (p *proposer) complete() {
 	for {
 		p.mu.Lock()
-		// Wait for the oldest command, even if later ones have settled. After close, the queue is still emptied.
+		// Wait for the oldest command, even if later commands have settled. After close, keep going until the queue is empty.
 		for (len(p.queue) == 0 && !p.closed) || (len(p.queue) > 0 && !p.queue[0].settled) {
 			p.changed.Wait()
 		}
@@ -196,7 +205,7 @@ func (p *proposer) beginEpoch(term, n uint64) uint64 {
 	return p.epoch
 }
 
-// endEpoch ends the given epoch, or the current one if epoch is 0. Commands that were not submitted fail with err.
+// endEpoch ends the given epoch, or the current epoch if epoch is 0. Commands that were not submitted fail with err.
 func (p *proposer) endEpoch(epoch uint64, err error) {
 	p.mu.Lock()
 	if p.epoch == 0 || (epoch != 0 && epoch != p.epoch) {
@@ -205,7 +214,7 @@ func (p *proposer) endEpoch(epoch uint64, err error) {
 	}
 	p.epoch = 0
 	p.group.clock.elapsed.follow()
-	// The submitted commands may still commit, so only Raft can settle those.
+	// Submitted commands may still commit, so only Raft can decide their outcome.
 	for _, x := range p.queue[p.sent:] {
 		if !x.settled {
 			x.settled = true
@@ -247,7 +256,7 @@ func (p *proposer) resume() {
 	p.changed.Broadcast()
 }
 
-// abandon fails the in-flight commands after Raft has shut down.
+// abandon fails the in-flight commands with ErrUnknown after Raft has shut down.
 func (p *proposer) abandon() {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -9,13 +9,13 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// The rules in membership/stall.go need the control stream, but a fault can stop that too and still let heartbeats through. A
-// wrong MTU does: a heartbeat fits in a small packet, and a status does not. The leader then keeps its lease, receives
-// no publishes, and learns of no stall.
+// The stall detection in membership/stall.go depends on the control stream, but a network fault can block that stream and still
+// let heartbeats through. With a wrong MTU, for example, a heartbeat fits in a small packet, but a status does not. The leader
+// then keeps its lease, receives no publishes, and learns of no stall.
 //
-// So each follower adds its reach, which is a few bytes, to its heartbeat responses. A leader hands over if a member answers
-// its heartbeats but has sent no status for StallTimeout, and a follower reaches more members than the leader does.
-// With leader a and followers b and c:
+// So each follower adds its reach to its heartbeat responses: a few bytes that count the members whose status the follower has
+// lost (see transport.Reach). A leader hands over if a member answers heartbeats but has sent no status for StallTimeout (5 s),
+// and a follower reaches more members than the leader does. With leader a and followers b and c:
 //
 //	no large packets       members lost by a, b, c   result
 //	to or from a           2, 1, 1                   b or c leads
@@ -23,17 +23,17 @@ import (
 //	to or from b           1, 2, 1                   a stays
 //	anywhere               2, 2, 2                   a stays
 //
-// Stepping down without asking the followers would be simpler, but would cause elections that help no one: in the last
-// case, and whenever all nodes are too busy to exchange status.
+// Stepping down without asking the followers would be simpler, but would cause useless elections: in the last case, and whenever
+// all nodes are too busy to exchange status.
 
-// isLost reports whether a member has not responded for StallTimeout.
+// isLost reports whether a member has not answered a status request for StallTimeout.
 func isLost(p peerset.State) bool { return time.Since(p.Received) >= StallTimeout }
 
-// isSteady reports whether a member has responded throughout the last StallTimeout.
+// isSteady reports whether a member has answered status requests throughout the last StallTimeout.
 func isSteady(p peerset.State) bool { return p.Live && time.Since(p.Since) >= StallTimeout }
 
-// ReportRouters replaces the list of the members whose router port this node reaches, and takes ownership of members.
-// The list is initially empty. It affects only Report.Links.
+// ReportRouters sets the list of members whose router port this node can reach, and takes ownership of the slice. The list is
+// initially empty, and affects only Report.Links.
 func (n *Node) ReportRouters(members []string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -56,7 +56,7 @@ func (n *Node) links() map[string]Link {
 	return links
 }
 
-// reach returns this replica's reach. It does not block.
+// reach returns how well this replica is connected to the other members, and whether it can lead. It does not block.
 func (g *Group) reach() transport.Reach {
 	r := transport.Reach{CanLead: g.CaughtUp() && g.node.space().Level < storage.SpaceFull}
 	for _, p := range g.node.peers.Members() {
@@ -70,8 +70,8 @@ func (g *Group) reach() transport.Reach {
 	return r
 }
 
-// betterConnected returns the voters that should replace this leader because it cannot exchange status with some
-// members. It also returns those members.
+// betterConnected returns the voters that should replace this leader because they reach more members. lost lists the members that
+// answer heartbeats but send no status.
 func (inst *instance) betterConnected() (better, lost []string) {
 	g := inst.group
 	own := g.reach()
@@ -81,13 +81,15 @@ func (inst *instance) betterConnected() (better, lost []string) {
 	for _, m := range g.Members() {
 		ack, answers := inst.trans.RecentAck(m.Replica)
 		if !answers {
-			continue // a dead member, or a partition, is a matter for elections
+			continue // elections handle dead members and partitions
 		}
-		// When a partition heals, heartbeats may get through a few seconds before a status does.
+		// Require heartbeats for a whole StallTimeout, because after a partition heals, heartbeats may get through a few seconds
+		// before a status does.
 		if time.Since(ack.Since) >= StallTimeout && isLost(g.node.peers.Get(m.Node)) {
 			lost = append(lost, m.Node)
 		}
-		// A follower is judged by Unsteady, which also counts members that have only just failed or returned.
+		// Judge a follower by Unsteady, which is stricter than Lost: Unsteady also counts members that have only just failed or
+		// returned.
 		if m.Voter && ack.Reach.CanLead && ack.Reach.Unsteady < own.Lost {
 			better = append(better, m.Node)
 		}
@@ -99,7 +101,7 @@ func (inst *instance) betterConnected() (better, lost []string) {
 	return better, lost
 }
 
-// lostQuorum returns the voters that this node has lost contact with if the others are no quorum, and otherwise nil.
+// lostQuorum returns the voters that this node has lost contact with, or nil if the remaining voters still form a quorum.
 func (g *Group) lostQuorum(voters []string) []string {
 	lost := slices.DeleteFunc(slices.Clone(voters), func(node string) bool {
 		return g.node.peers.Member(node) == nil || !isLost(g.node.peers.Get(node))

@@ -20,22 +20,30 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Recover makes one data directory the only voter of a new formation. It runs offline, in these steps:
+// Recover rebuilds a cluster that has lost its quorum, by making one data directory the only voter of a new formation. Recover
+// runs offline, in these steps:
 //
-//  1. Mark the journal, so that Open refuses the directory. Import each group of which another member had a better copy.
-//  2. Apply each group's whole log. The tail may be uncommitted, but it may also hold accepted messages.
-//  3. Move each group to a term and an index that the old formation cannot have reached, with a snapshot record that
-//     names this replica as the only voter. The log is emptied first; its segments keep the live payloads.
-//  4. Call Repair, whose commands are appended and applied there.
+//  1. Mark the journal as Recovering, so that Open refuses the directory. Import each group of which another member had a better
+//     copy.
+//  2. Apply each group's whole log. The tail may be uncommitted, but may also hold accepted messages.
+//  3. Bump each group to a term and an index that the old formation cannot have reached, and write a snapshot record that names
+//     this replica as the only voter. The log is emptied first, but its segments keep the live payloads.
+//  4. Call RecoveryConfig.Repair, whose commands are appended and applied at the new indexes.
 //  5. Record a snapshot again, write the new formation, and remove the mark.
 //
-// Every step can be repeated from wherever a crash has left the directory, so there is nothing to resume: a second
-// attempt starts over, and moves the groups further. It compares copies by the inventory in the mark, because step 3
-// makes every group look newer than any other copy.
+// Every step can be repeated after a crash at any point, so a second attempt simply starts over, and bumps the groups further.
+// The second attempt compares copies by the inventory that step 1 saved in the journal, because step 3 makes every group look
+// newer than any other copy.
 
-// counterBump raises a term or an index above those of the old formation. The counter rises by less than one per tick on
-// average, so the number of ticks since bumpOrigin is high enough. Unlike a number derived from the data, it also exceeds
-// what an earlier recovery or restore of the same data has used. If the clock is evidently wrong, leap adds gap instead.
+// counterBump raises a term or an index above any value that the old formation has used, like etcd's --bump-revision.
+//
+// The new value is the number of ticks since bumpOrigin. That is high enough, because the counter rises by less than 1 per tick
+// on average. For example, a recovery 100 days after bumpOrigin starts at term 864,000,000, because the term's tick is 10 ms.
+// Unlike a value derived from the data, the tick count also exceeds the values used by an earlier recovery or restore of the same
+// data.
+//
+// If the tick count is not above both the old value and minIncrease, the clock is evidently wrong, and the old value is raised by
+// minIncrease instead.
 type counterBump struct {
 	tick        time.Duration
 	minIncrease uint64
@@ -45,7 +53,8 @@ var (
 	bumpOrigin = time.Date(2026, time.January, 1, 0, 0, 0, 0, time.UTC)
 	termBump   = counterBump{10 * time.Millisecond, 1 << 16}
 	indexBump  = counterBump{10 * time.Microsecond, 1 << 36}
-	// Group 0 writes few entries, and IDs are derived from its indexes. This keeps them below 2^41 for decades.
+	// IDs are derived from the indexes of group 0, which writes few entries. The longer tick keeps the IDs below 2^41 for
+	// decades.
 	metaIndexBump = counterBump{time.Millisecond, 1 << 30}
 )
 
@@ -58,43 +67,43 @@ func (l counterBump) from(old uint64, now time.Time) uint64 {
 
 // RecoveryConfig configures Recover. Store, Machines and Fatal are required.
 type RecoveryConfig struct {
-	// Store is the open data directory. No Node may be using it.
+	// Store is the open data directory, which no Node may be using.
 	Store *storage.Store
-	// Machines holds the state machine of every group. Recover calls Restore on each before it applies anything.
+	// Machines holds the state machine of every group. Recover calls Restore on each state machine before applying any entry.
 	Machines map[uint32]StateMachine
-	// Peers is Config.Peers. A recovery retains the old members, and takes only this node's addresses from it.
+	// Peers is Config.Peers. A recovery keeps the old members, and takes only this node's addresses from Peers.
 	Peers []Peer
 
-	// Restored means that the states were imported into an otherwise empty directory. The cluster then forms with the
-	// Config.Peers of the next Open, once all of them are running with empty directories.
+	// Restored means that the states were imported from a backup into an otherwise empty directory. The cluster then forms with
+	// the Config.Peers of the next Open, once all of those peers are running with empty directories.
 	Restored bool
-	// Source is the formation that a restored backup was taken from, and FeatureLevel that cluster's level.
+	// Source is the formation that a restored backup was taken from, and FeatureLevel is that cluster's feature level.
 	Source       Formation
 	FeatureLevel uint32
 
-	// Imports holds what was exported from the directories of other members of this formation. Recover uses the newest
-	// undamaged copy of each group, even if it is partial or stale; Assess reports that. A restore has no imports.
+	// Imports holds the exports from the directories of other members of this formation. Recover uses the newest undamaged copy
+	// of each group, even if that copy is partial or stale, which Assess reports beforehand. Imports must be empty for a restore.
 	Imports []Import
-	// AllowDataLoss names the groups that may be recovered without an undamaged copy. An absent one starts empty. A damaged one
-	// loses its log, and also its state if that refers to payloads. For any other such group, Recover returns
-	// ErrGroupMissing or the damage.
+	// AllowDataLoss lists the groups that may be recovered without an undamaged copy. An absent group starts empty. A damaged
+	// group loses its log, and also its state if the state refers to payloads. If a group that is not listed has no undamaged
+	// copy, Recover returns ErrGroupMissing or the error that describes the damage.
 	AllowDataLoss []uint32
 
-	// Repair, if not nil, is called once all logs are applied. apply applies a command to a group's state machine, at
-	// an index that the old formation has never used, and returns the result of StateMachine.Apply. It retains the
-	// command. If Recover is interrupted and repeated, Repair runs again on a state that has some of its commands.
+	// Repair, if not nil, is called once all logs are applied. apply applies a command to a group's state machine, at an index
+	// that the old formation has never used, and returns the result of StateMachine.Apply. apply takes ownership of command. If
+	// Recover is interrupted and repeated, Repair runs again on a state that already includes some of the repair commands.
 	Repair func(apply func(group uint32, command []byte) (any, error)) error
 
-	// Progress, if not nil, is called with the number of log entries that have been applied, and their total.
+	// Progress, if not nil, is called with the number of log entries applied so far, and the total number to apply.
 	Progress func(done, total uint64)
 	Clock    func() time.Time // default: time.Now
 	Logger   *slog.Logger     // default: no logging
 	Fatal    func(msg string, err error)
 }
 
-// Recover makes a data directory the only voter of a new formation, which the other members join with empty
-// directories. If it fails or is interrupted, the directory is either unchanged or Open refuses it with
-// ErrRecoveryInterrupted until Recover is repeated.
+// Recover makes a data directory the only voter of a new formation, which the other members join with empty directories. After a
+// failure or an interruption, either the directory is unchanged, or Open returns ErrRecoveryInterrupted until Recover is
+// repeated.
 func Recover(ctx context.Context, cfg RecoveryConfig) error {
 	r, err := openRecovery(cfg)
 	if err != nil {
@@ -130,14 +139,14 @@ func Recover(ctx context.Context, cfg RecoveryConfig) error {
 	return r.finish()
 }
 
-// recovery is the state of one call of Recover. Its node and groups are never started, so they only apply entries.
+// recovery is the state of one call of Recover. The node and the groups are never started, and serve only to apply entries.
 type recovery struct {
 	cfg    RecoveryConfig
 	node   *Node
 	groups []*Group // sorted by ID
 	term   uint64   // the first term of the new formation
 
-	survivors membership.Inventories // this directory and the imports; nil for a restore
+	survivors membership.Inventories // the inventories of this directory and the imports; nil for a restore
 }
 
 func openRecovery(cfg RecoveryConfig) (*recovery, error) {
@@ -206,7 +215,7 @@ func (r *recovery) checkRestored() error {
 	return nil
 }
 
-// mark makes Open refuse the directory, and records what it holds.
+// mark sets Record.Recovering, so that Open refuses the directory, and saves the directory's inventory in the journal.
 func (r *recovery) mark() error {
 	n := r.node
 	self, _ := n.record().Roster.Node(n.Name())
@@ -224,13 +233,13 @@ func (r *recovery) mark() error {
 		own.Roster = r.survivors.Roster()
 		rec.Inventory = &own
 		if own.Roster.Version > rec.Roster.Version {
-			// Another member knew of a later change, which may have raised the feature level of the imported groups.
+			// Another member had a newer Roster, which may have raised the feature level of the imported groups.
 			rec.Roster = own.Roster
 		}
 	})
 }
 
-// replicaDamage returns an error if a replica has lost data, or its log does not continue its state.
+// replicaDamage returns an error if a replica has lost data, or if entries are missing between its state and its log.
 func replicaDamage(id uint32, log *storage.Log, state *storage.State) error {
 	if first, applied := log.First(), state.Applied(); first > applied+1 {
 		return fmt.Errorf("%w: group %d: the log starts at index %d, but the state ends at %d", ErrInconsistent, id, first, applied)
@@ -263,7 +272,7 @@ func (r *recovery) applyLogs(ctx context.Context) error {
 	return nil
 }
 
-// load discards what is damaged or was replaced by a snapshot, and restores the state machine.
+// load discards a log that is damaged or that a snapshot has superseded, and restores the state machine.
 func (r *recovery) load(g *Group) error {
 	if err := replicaDamage(g.id, g.log, g.state); err != nil {
 		g.logger.Warn("discarding the damaged log", "error", err)
@@ -314,8 +323,8 @@ func (r *recovery) bumpTermsAndIndexes(ctx context.Context) error {
 	return nil
 }
 
-// resetLogAt empties a group's log, and records a snapshot at index with this replica as the only voter. The order matters:
-// raftstore.ReconcileLog deletes a log that ends before the record, together with its payloads.
+// resetLogAt empties a group's log, and then records a snapshot at index with this replica as the only voter. The order matters,
+// because raftstore.ReconcileLog deletes a log that ends before the snapshot record, including the payloads.
 func (r *recovery) resetLogAt(ctx context.Context, g *Group, index uint64) error {
 	id := membership.ServerID(r.node.self, g.log.Generation())
 	voter := hraft.Server{Suffrage: hraft.Voter, ID: hraft.ServerID(id), Address: hraft.ServerAddress(id)}
@@ -346,8 +355,8 @@ func (r *recovery) apply(group uint32, command []byte) (any, error) {
 	g := r.groups[i]
 	now := r.node.cfg.Clock()
 	_, pos, _ := g.fsm.current()
-	// Number the command as a leader of the new term would, or the fsm would treat it as void. Like a new leader, the
-	// first command also moves elapsed time past that of the last one.
+	// Number the command as a leader of the new term would, because otherwise the fsm would treat the command as void. As under a
+	// new leader, the first command's elapsed time exceeds that of the previous command.
 	e := envelope{term: r.term, n: 1, time: cmp.Or(pos.clock, now.UnixMilli()) + 1}
 	if pos.term == r.term {
 		e.n = pos.n + 1
@@ -370,8 +379,8 @@ func (r *recovery) finish() error {
 		Generation: r.term,
 	}
 	if old := r.node.record().Membership; !r.cfg.Restored {
-		// A recovered directory forms at once, as the successor of its old formation, but starts pending; see
-		// internal/membership/lineage.go.
+		// A recovered directory forms a cluster immediately, as the successor of the old formation. The node starts as Pending
+		// until it has checked its peers; see internal/membership/lineage.go.
 		m.State = membership.StateFormed
 		m.NoPeerJoined = true
 		m.Predecessors = append(slices.Clone(old.Predecessors), old.Formation)
@@ -385,14 +394,14 @@ func (r *recovery) finish() error {
 	return r.node.updateRecord(func(rec *journal.Record) { *rec = next })
 }
 
-// roster returns the first Roster of the new formation. Its version is above any that the old formation has reached.
+// roster returns the first Roster of the new formation, with a version above any that the old formation has reached.
 func (r *recovery) roster() Roster {
 	n := r.node
 	groups := slices.Sorted(maps.Keys(r.cfg.Machines))
 	if r.cfg.Restored {
 		roster := Roster{Version: r.term, FeatureLevel: r.cfg.FeatureLevel, Groups: groups} // Node.firstRoster adds the members
 		if e := r.groups[0].fsm.roster.Load(); e != nil {
-			// The backup's members belong to the original cluster, so they all count as removed.
+			// The backup's members belong to the original cluster, so list them all as removed.
 			roster.Removed = slices.Sorted(slices.Values(append(membership.Names(e.Roster), e.Roster.Removed...)))
 		}
 		return roster
@@ -409,7 +418,7 @@ func (r *recovery) roster() Roster {
 	self.Leaving = false
 	self.Drained = false
 	if c, ok := (Roster{Nodes: r.cfg.Peers}).Node(self.Name); ok && (c.Address != self.Address || c.Router != self.Router) {
-		self.Address, self.Router, self.Moved = c.Address, c.Router, true // the volume is on another machine now
+		self.Address, self.Router, self.Moved = c.Address, c.Router, true // the volume has moved to another machine
 	}
 	roster := Roster{Version: r.term, Nodes: []Peer{self}, FeatureLevel: old.FeatureLevel, Groups: groups, Replicas: old.Replicas}
 	roster.Removed = slices.DeleteFunc(slices.Clone(old.Removed), func(name string) bool { return name == self.Name })
@@ -417,7 +426,7 @@ func (r *recovery) roster() Roster {
 		switch {
 		case p.Name == self.Name:
 		case p.Leaving:
-			// The new groups have no replica of this node, so its removal is complete.
+			// The new groups have no replica on p, so the removal of p is complete.
 			roster.Removed = append(roster.Removed, p.Name)
 		default:
 			roster.Nodes = append(roster.Nodes, p)

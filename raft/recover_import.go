@@ -14,19 +14,20 @@ import (
 // ErrGroupMissing is returned by Recover if neither the directory nor an import has a copy of a group.
 var ErrGroupMissing = errors.New("there is no copy of a group")
 
-// Import offers Recover the groups that were exported from another member's directory.
+// Import is an input to Recover: the groups that were exported from another member's directory.
 type Import struct {
 	Inventory Inventory // from PrepareExport
-	// Load replaces the states of the given groups in RecoveryConfig.Store with the exported ones, durably. Recover calls
-	// it at most once, with IDs in ascending order.
+	// Load durably replaces the states of the given groups in RecoveryConfig.Store with the exported states. Recover calls Load
+	// at most once, with IDs in ascending order.
 	Load func(ctx context.Context, groups []uint32) error
 }
 
-// PrepareExport applies the whole log of each group that has an undamaged copy in a stopped node's directory. It returns
-// those groups in ascending order. The caller then exports their states, for an Import elsewhere.
+// PrepareExport applies the whole log of each group that has an undamaged copy in a stopped node's directory. It returns the
+// directory's inventory, and the IDs of those groups in ascending order. The caller then exports the groups' states, for an
+// Import on another node.
 //
-// cfg.Store must be opened with storage.Config.DryRun, because the ends of the logs may be uncommitted. Of the other
-// fields it uses Machines, Progress, Logger and Fatal.
+// cfg.Store must be opened with storage.Config.DryRun, because the ends of the logs may be uncommitted. The only other fields
+// used are Machines, Progress, Logger and Fatal.
 func PrepareExport(ctx context.Context, cfg RecoveryConfig) (v Inventory, groups []uint32, err error) {
 	r, err := openRecovery(cfg)
 	if err != nil {
@@ -69,7 +70,7 @@ func (r *recovery) checkCopies() error {
 		case damage != nil:
 			return damage
 		default:
-			// Taking the group for an empty one would fence the members that still have it.
+			// If the group were treated as empty, the recovery would fence the members that still have the group's data.
 			return fmt.Errorf("%w: group %d was stored on %s", ErrGroupMissing, g.id, strings.Join(c.Holders, ", "))
 		}
 	}
@@ -99,8 +100,8 @@ func (r *recovery) importFrom(ctx context.Context, source Import, ids []uint32) 
 	if err := r.cfg.Store.RequireFeatureLevel(r.survivors.Roster().FeatureLevel); err != nil {
 		return err
 	}
-	// The groups count as absent until the import is durable. Otherwise a second attempt without this import would take
-	// an emptied group for the copy that it has replaced.
+	// Record the groups as absent until the import is durable. Otherwise, after a crash, a second attempt without this import
+	// would mistake an emptied group for the directory's original copy.
 	if err := r.recordCopies(ids, Inventory{}); err != nil {
 		return err
 	}
@@ -127,8 +128,8 @@ func (r *recovery) recordCopies(ids []uint32, source Inventory) error {
 	})
 }
 
-// noteRun records that a member of the old formation has run after the recovery, so that a second recovery does not
-// trust that member's earlier export.
+// noteRun records that a member of the old formation has run after the recovery. That member's earlier export is outdated, and a
+// second recovery must not trust the export.
 func noteRun(rec *journal.Record, s *membership.NodeStatus) {
 	if rec.Inventory != nil {
 		v := *rec.Inventory

@@ -10,7 +10,7 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// replicaStatus is what changes about a replica while it runs. mu guards all fields.
+// replicaStatus holds the mutable state of a replica. mu guards all fields.
 //
 // Lock order: replicaStatus.mu, then proposer.mu; see Group.announce.
 type replicaStatus struct {
@@ -26,7 +26,7 @@ type replicaStatus struct {
 
 	handover    membership.Handover
 	handoverAt  time.Time
-	suspendedAt [2]time.Time // the last two suspensions, newest first
+	suspendedAt [2]time.Time // when the watchdog last suspended the replica, newest first
 }
 
 func (s *replicaStatus) instance() *instance {
@@ -55,7 +55,7 @@ func (s *replicaStatus) failure() error {
 	return s.err
 }
 
-// fail records why the replica has stopped, unless it had stopped before.
+// fail records why the replica has stopped. The first error wins.
 func (s *replicaStatus) fail(err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -64,7 +64,7 @@ func (s *replicaStatus) fail(err error) {
 	}
 }
 
-// close is fail with ErrClosed. It returns the watchers, which the caller must stop.
+// close records ErrClosed as fail would, and returns the watchers, which the caller must stop.
 func (s *replicaStatus) close() []*watcher {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -94,7 +94,7 @@ func (s *replicaStatus) currentLeadership() Leadership {
 	return s.leadership
 }
 
-// setLeadershipLocked records l, and wakes the watchers if that is a change.
+// setLeadershipLocked records l, and wakes the watchers if the Leadership has changed.
 func (s *replicaStatus) setLeadershipLocked(l Leadership) {
 	if s.leadership == l {
 		return
@@ -127,13 +127,14 @@ func (s *replicaStatus) lastHandover() membership.Handover {
 	return h
 }
 
-// recordHandover adopts h unless a later handover is known. An attempt that failed may be repeated in the same term.
+// recordHandover stores h unless a later handover is known. A term can have several handovers, because a failed attempt may be
+// retried.
 func (s *replicaStatus) recordHandover(h membership.Handover) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	at := time.Now().Add(-h.Age)
-	// Copies of one record differ a little in their time, because Age omits the transit. Within a term, only a much
-	// later time means a new attempt.
+	// Copies of the same record differ slightly in time, because Age omits the network delay. Within a term, only a much later
+	// time means a new attempt.
 	if h.Term > s.handover.Term || (h.Term == s.handover.Term && at.Sub(s.handoverAt) > membership.HandoverInterval/2) {
 		s.handover = h
 		s.handoverAt = at

@@ -55,7 +55,7 @@ func (g *Group) Status() Status {
 // report returns the status that this replica sends to other nodes.
 func (g *Group) report() membership.GroupStatus {
 	if g.Dormant() && g.Err() == nil {
-		// The peers need the ID to see that this directory was not rolled back.
+		// The peers need the replica ID to verify that this directory was not rolled back.
 		return membership.GroupStatus{ID: g.id, Replica: g.Replica(), Dormant: true, Opened: g.opened}
 	}
 	s := g.Status()
@@ -98,9 +98,11 @@ func (g *Group) reportsOrSurvey() []Report {
 	return g.Reports()
 }
 
-// Survey is Reports for operators, sorted by node. It adds the live replicas that are not members, as non-voters. If
-// this replica is not a running voter, it takes the voters from the peer with the longest log. If there is none,
-// the nodes that the group is placed on count as voters that are not live. It does not block.
+// Survey is a more complete Reports for operators, sorted by node. It does not block.
+//
+// Live replicas that are not members are added as non-voters. If this replica is not a running voter, the voters are taken from
+// the peer with the longest log. If no member is known at all, the nodes that the group is placed on are reported as voters that
+// are not live.
 func (g *Group) Survey() []Report {
 	own := g.report()
 	members := g.Members()

@@ -8,24 +8,28 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/peerset"
 )
 
-// A node detects that a peer runs on an older copy of its data directory. internal/membership/rollback.go explains how.
+// This file detects that a peer runs on an older copy of its data directory, for example after a virtual machine was reverted.
+// internal/membership/rollback.go explains the method.
 
-// verifyIncarnation persists a directory's incarnation, or returns membership.ErrRolledBack. reported is the
-// directory's status, or nil on a group's stream. A new incarnation of an observed directory must first be verified by
-// its status; until then the result is membership.ErrUnverified.
+// verifyIncarnation checks the incarnation o of a peer's directory. It persists a valid incarnation, and returns
+// membership.ErrRolledBack if the directory was rolled back.
+//
+// reported is the directory's status, or nil on a group's stream, which carries no status. If this node has observations of the
+// directory, a new incarnation can be verified only with a status. Until then the result is membership.ErrUnverified.
 func (n *Node) verifyIncarnation(directory string, o membership.Incarnation, reported *membership.NodeStatus) error {
 	seen, ok := n.record().Seen[directory]
 	switch {
 	case ok && seen == o:
 		return nil
 	case ok && o.Number <= seen.Number:
-		// Another run has already used this number or a higher one.
+		// Another run of the directory has already used this number or a higher number.
 		return membership.ErrRolledBack
 	}
-	// The incarnation is new. That is a restart, unless the replicas have less than this node has observed.
-	// The observations are the terms and commit indexes that the directory has reported to this node.
+	// The incarnation is new. That is a normal restart, unless a replica is behind this node's observations: the terms and commit
+	// indexes that the directory has reported earlier.
 	if err := n.observationsOf(directory).Check(reported, n.cfg.Shards); err != nil {
-		// A poll helps only if the status is missing. Otherwise it would return the same status, and cause the next poll.
+		// Poll only if the status is missing. Otherwise the poll would return the same status and trigger another poll, in a
+		// loop.
 		if reported == nil {
 			n.peers.PollNow(membership.NodeOf(directory))
 		}
@@ -65,7 +69,8 @@ func (n *Node) forgetObservations(removed func(directory string) bool) {
 	maps.DeleteFunc(n.observed, func(directory string, _ membership.Observations) bool { return removed(directory) })
 }
 
-// persistObservations syncs the observations of an unreachable peer, which may be rolled back while this node restarts.
+// persistObservations writes the observations of an unreachable peer to the journal, because the peer may be rolled back while
+// this node restarts.
 func (n *Node) persistObservations(p *peerset.Peer) {
 	last := n.peers.Get(p.Name).Last
 	if last == nil {

@@ -18,31 +18,32 @@ import (
 // Peer is a member of the cluster.
 type Peer = membership.Peer
 
-// Roster is the cluster's member list. Config.Peers seeds it, and only Node.ChangeRoster changes it afterwards. A Roster
-// is shared and must not be modified.
+// Roster is the cluster's member list. Config.Peers provides the initial members, and afterwards only Node.ChangeRoster changes
+// the list. A Roster value is shared and must not be modified.
 type Roster = membership.Roster
 
-// RosterMove is an element of Roster.Moving or Roster.Planned.
+// RosterMove is the move of a replica between two members, as listed in Roster.Moving or Roster.Planned.
 type RosterMove = placement.Move
 
 // RosterChange is an atomic change to the Roster. Repeating a change that has taken effect is not an error.
 type RosterChange = membership.RosterChange
 
-// ErrRefused is wrapped by the errors for a RosterChange that is invalid or unsafe. Their text is for the operator.
+// ErrRefused is wrapped by the error for a RosterChange that is invalid or unsafe. The error's text is meant for the operator.
 var ErrRefused = membership.ErrRefused
 
-// ChangeRoster commits a change, and returns the new Roster. The groups then add and remove replicas in the background,
-// even if ctx ends or this node fails. It returns ErrNotLeader unless this node leads group 0. After an error other
-// than ErrRefused and ErrNotLeader the change may still be committed.
+// ChangeRoster commits a change, and returns the new Roster. The groups then add and remove replicas in the background, even if
+// ctx ends or this node fails. ChangeRoster returns ErrNotLeader unless this node leads group 0. After an error other than
+// ErrRefused and ErrNotLeader, the change may still be committed.
 func (n *Node) ChangeRoster(ctx context.Context, c RosterChange) (Roster, error) {
 	var next Roster
 	inUse, err := n.roster.update(ctx, func(r Roster) (_ Roster, err error) {
 		nodes := n.withOwnStatus(n.peers.Refresh(ctx))
 		probe := func(p Peer) (*membership.NodeStatus, error) { return n.probe(ctx, p) }
-		if ctx.Err() != nil { // the peers would seem to be down
+		if ctx.Err() != nil { // Refresh was cut short, so live peers would appear to be down
 			return r, fmt.Errorf("check the members: %w: %w", ErrTimeout, ctx.Err())
 		}
-		// This node listens at its configured address. A cluster that began without one learns it here.
+		// This node listens at its configured address. If the cluster was formed without an address, the Roster gets the address
+		// here.
 		self := slices.DeleteFunc(slices.Clone(n.cfg.Peers), func(p Peer) bool { return p.Name != n.Name() })
 		if next, err = membership.Apply(membership.WithAddresses(r, self), c, nodes, probe); err != nil || c.DryRun {
 			return r, err
@@ -66,9 +67,9 @@ func (n *Node) probe(ctx context.Context, p Peer) (*membership.NodeStatus, error
 	return n.exchange(c, n.status())
 }
 
-// Roster returns the newest Roster that this node knows, and a channel that is closed when it is replaced. It needs no
-// quorum and does not block. At version 0 the members are those of Config.Peers. A member's addresses are those in
-// Config.Peers, if it is listed there and has not Moved.
+// Roster returns the newest Roster that this node knows, and a channel that is closed when that Roster is replaced. The call
+// needs no quorum and does not block. At version 0 the members come from Config.Peers. Addresses in Config.Peers override a
+// member's committed addresses, unless Peer.Moved is set.
 func (n *Node) Roster() (Roster, <-chan struct{}) {
 	k := n.roster
 	k.mu.Lock()
@@ -76,16 +77,16 @@ func (n *Node) Roster() (Roster, <-chan struct{}) {
 	return k.view, k.replaced
 }
 
-// CommittedRoster is like Roster, but with the addresses that the cluster has committed. It is zero until the node has
-// formed or joined a cluster.
+// CommittedRoster is like Roster, but with the addresses that the cluster has committed. The result is the zero value until the
+// node has formed or joined a cluster.
 func (n *Node) CommittedRoster() Roster { return n.record().Roster }
 
-// Excluded returns a context that is canceled once this data directory may never serve again, because its node was
-// removed or the cluster was recovered without it. The cause wraps ErrRemoved, and names the remedy.
+// Excluded returns a context that is canceled once this data directory may never serve again, because the node was removed or the
+// cluster was recovered without the directory. The context's cause wraps ErrRemoved, and names the remedy.
 func (n *Node) Excluded() context.Context { return n.excluded }
 
-// Irreplaceable reports whether this node votes in a group that every member stores, in which no member votes that stays
-// and is not drained. A Leaving node must then keep serving clients, because no other node can. It does not block.
+// Irreplaceable reports whether this node votes in a group that every member stores, and all other voters of that group are
+// leaving or drained. A Leaving node must then keep serving clients, because no other node can. Irreplaceable does not block.
 func (n *Node) Irreplaceable() bool {
 	r := n.roster.current()
 	return slices.ContainsFunc(n.allGroups(), func(g *Group) bool {
@@ -99,7 +100,7 @@ func (n *Node) Irreplaceable() bool {
 // Move describes a replica that is moving, or is planned to move, from one member to another.
 type Move = membership.MoveStatus
 
-// Moves describes the moves in r, the started ones first, from the latest statuses of the members. It does not block.
+// Moves describes the moves in r, started moves first, based on the members' latest statuses. It does not block.
 func (n *Node) Moves(r Roster) []Move {
 	if len(r.Moving)+len(r.Planned) == 0 {
 		return nil
@@ -116,12 +117,12 @@ func (n *Node) ConfiguredReplicas() map[string]int {
 	return replicas
 }
 
-// withOwnStatus returns this node's status, followed by those of the peers that belong to its formation.
+// withOwnStatus returns this node's status, followed by the statuses in peers that belong to the same formation.
 func (n *Node) withOwnStatus(peers []*membership.NodeStatus) []*membership.NodeStatus {
 	return membership.SameFormation(append([]*membership.NodeStatus{n.status()}, peers...))
 }
 
-// zoneReports returns the statuses of the live peers, and one that gives only this node's zone.
+// zoneReports returns the statuses of the live peers, plus a minimal status for this node that has only Self and Zone.
 func (n *Node) zoneReports() []*membership.NodeStatus {
 	return append(n.peers.Statuses(), &membership.NodeStatus{Self: n.self, Zone: n.cfg.Zone})
 }
@@ -129,8 +130,8 @@ func (n *Node) zoneReports() []*membership.NodeStatus {
 // rosterKey is the state key of the latest rosterEntry.
 var rosterKey = []byte{0, 2}
 
-// rosterEntry is a committed Roster, in the log and the state. The state of a recovered or restored cluster still
-// holds an entry of the old formation, which does not count.
+// rosterEntry is a committed Roster, as stored in the log and the state. The state of a recovered or restored cluster still holds
+// an entry of the old formation, which is ignored because its Formation differs.
 type rosterEntry struct {
 	Formation string
 	Roster    Roster
@@ -150,9 +151,9 @@ func (f *fsm) setRoster(data []byte) error {
 	return nil
 }
 
-// rosterStore holds this node's Roster. It learns newer versions from the replica of membership.RosterGroup and from
-// the responses of polled peers, and syncs each to the journal before the node uses or reports it. Only committed
-// versions exist, so the highest one wins.
+// rosterStore holds this node's Roster. Newer versions come from the local replica of membership.RosterGroup and from the
+// responses of polled peers. Each version is synced to the journal before the node uses or reports it. Only committed versions
+// circulate, so the highest version wins.
 type rosterStore struct {
 	node     *Node
 	writeMu  sync.Mutex    // serializes changes of the Roster in the journal
@@ -195,8 +196,8 @@ func (rs *rosterStore) publish() {
 	rs.replaced = make(chan struct{})
 }
 
-// adopt switches to a Roster if it is a newer one of this node's formation. If the Roster shows that this node was
-// removed, adopt excludes the node instead.
+// adopt switches to r if r is a newer Roster of this node's formation. If r shows that this node was removed, adopt excludes the
+// node instead.
 func (rs *rosterStore) adopt(formation string, r Roster) error {
 	n := rs.node
 	rs.writeMu.Lock()
@@ -205,7 +206,7 @@ func (rs *rosterStore) adopt(formation string, r Roster) error {
 	if !rec.Membership.Member() || formation != rec.Membership.Formation || r.Version <= rec.Roster.Version {
 		return nil
 	}
-	// Being listed is not enough. If the name was removed and added again, it belongs to another directory.
+	// Being listed is not enough: a name that was removed and added again belongs to another directory.
 	if !membership.IsStillMember(r, rec.Roster, n.Name()) {
 		n.exclude(fmt.Sprintf("node %s is no longer a member of the cluster; to use the machine again, move the data "+
 			"directory away, start with an empty one, and run \"posthouse cluster add\"", n.Name()))
@@ -260,11 +261,11 @@ func (rs *rosterStore) adoptCommitted() error {
 	return nil
 }
 
-// update commits the Roster that change derives from the latest one, and returns the Roster then in use. If change
-// returns the version that it was given, nothing is committed.
+// update calls change with the latest Roster, commits the result, and returns the Roster then in use. If change leaves
+// Roster.Version unchanged, nothing is committed.
 //
-// Versions never conflict. Within an epoch the leader has applied every earlier version, it proposes one at a time,
-// and a proposal with an unknown outcome ends the epoch.
+// Two different Rosters never get the same version: within an epoch the leader has applied every earlier version, the leader
+// proposes only one version at a time, and a proposal with an unknown outcome ends the epoch.
 func (rs *rosterStore) update(ctx context.Context, change func(Roster) (Roster, error)) (Roster, error) {
 	select {
 	case rs.changing <- struct{}{}:
@@ -272,8 +273,8 @@ func (rs *rosterStore) update(ctx context.Context, change func(Roster) (Roster, 
 		return Roster{}, fmt.Errorf("wait for another change of the member list: %w: %w", ErrTimeout, ctx.Err())
 	}
 	done := make(chan error, 1)
-	// The proposal's outcome frees the slot, not the return of this call. After a timeout the version may still commit,
-	// and no other may be derived until that is known.
+	// Release rs.changing when the proposal completes, not when update returns. After a timeout the version may still commit, and
+	// no other version may be derived until the outcome is known.
 	finish := func(_ any, err error) {
 		<-rs.changing
 		done <- err
@@ -305,7 +306,7 @@ func (rs *rosterStore) propose(change func(Roster) (Roster, error), done func(an
 	if epoch == 0 {
 		return false, ErrNotLeader
 	}
-	// The journal may lag behind the replica, and the next version must build on the latest committed one.
+	// The journal may lag behind the replica, and the next version must build on the latest committed version.
 	if err := rs.adoptCommitted(); err != nil {
 		return false, err
 	}
@@ -321,8 +322,8 @@ func (rs *rosterStore) propose(change func(Roster) (Roster, error), done func(an
 	return err == nil, err
 }
 
-// reconcile commits the result of membership.Upkeep, if this node leads membership.RosterGroup. It is called every
-// reportInterval.
+// reconcile commits the Roster changes that need no operator, such as starting the next move (see membership.Reconcile), if this
+// node leads membership.RosterGroup. It is called every reportInterval.
 func (rs *rosterStore) reconcile() {
 	n := rs.node
 	g := n.group(membership.RosterGroup)
@@ -338,9 +339,9 @@ func (rs *rosterStore) reconcile() {
 	}
 }
 
-// requireFeatureLevel records the level of a Roster in the data directory. It must precede writing the Roster, so that
-// an older build never opens a journal that it would rewrite without the fields that it does not know. If this build is
-// too old, the process ends.
+// requireFeatureLevel records the feature level of r in the data directory, and ends the process if this build is too old for
+// that level. Call it before writing r to the journal. Otherwise an older build could open the journal and rewrite it without the
+// fields that the build does not know.
 func (n *Node) requireFeatureLevel(r Roster) error {
 	err := n.cfg.Store.RequireFeatureLevel(r.FeatureLevel)
 	if errors.Is(err, storage.ErrNewer) {

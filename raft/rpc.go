@@ -12,8 +12,8 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/transport"
 )
 
-// An instance makes the decisions that its transport needs. rpc_admit.go has those for incoming requests, and
-// rpc_append.go those for outgoing appends.
+// The transport calls back into its instance through transport.Replica. rpc_admit.go has the callbacks for incoming requests, and
+// rpc_append.go has the callbacks for outgoing appends.
 var _ transport.Replica = (*instance)(nil)
 
 func (inst *instance) newTransport() *transport.Transport {
@@ -37,8 +37,8 @@ func (inst *instance) Dial(ctx context.Context, to string) (net.Conn, error) {
 	return inst.group.dial(ctx, stream.KindRaft, inst.id, to)
 }
 
-// CanCampaign returns nil if this replica may request votes. A replica with a full disk could win, because votes need
-// no space, and would then block on its first entry. A witness needs a voter to hand over to.
+// CanCampaign returns nil if this replica may request votes. A replica with a full disk may not: the replica could win, because
+// votes need no space, and would then block on its first entry. A witness may campaign only if there is a voter to hand over to.
 func (inst *instance) CanCampaign() error {
 	switch g := inst.group; {
 	case g.reopening.fenced.Load():
@@ -51,7 +51,7 @@ func (inst *instance) CanCampaign() error {
 	return nil
 }
 
-// Leads reports whether this replica is the leader of replica id in term.
+// Leads reports whether this replica is the leader in term, and id is in its configuration.
 func (inst *instance) Leads(id hraft.ServerID, term uint64) bool {
 	r := inst.group.instance()
 	if r != inst || r.raft.State() != hraft.Leader || r.raft.CurrentTerm() != term {
@@ -62,7 +62,8 @@ func (inst *instance) Leads(id hraft.ServerID, term uint64) bool {
 
 // WritesFor reports whether this replica is writing to its log as a follower of leader in term.
 func (inst *instance) WritesFor(leader hraft.ServerID, term uint64) bool {
-	// Raft forgets its leader before it writes a later term, so the write must be checked first.
+	// Check for a write before reading the leader and the term. Raft clears its leader before writing a later term, so in this
+	// order such a write is never attributed to the old leader.
 	if inst.group.watchdog.logOp.Idle() {
 		return false
 	}

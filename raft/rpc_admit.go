@@ -16,7 +16,8 @@ var (
 	errSnapshotBody = errors.New("InstallSnapshot must not have a body")
 )
 
-// Admit checks and adjusts an RPC before Raft's main goroutine sees it. It returns false if it has already responded.
+// Admit checks and adjusts an RPC before the RPC reaches Raft's main goroutine. It returns false if the RPC has been answered and
+// must not be passed on.
 func (inst *instance) Admit(rpc hraft.RPC) bool {
 	g := inst.group
 	if g.reopening.fenced.Load() {
@@ -30,7 +31,7 @@ func (inst *instance) Admit(rpc hraft.RPC) bool {
 			return false
 		}
 		if len(req.Entries) > 0 && g.space.refusesEntries() {
-			// Requests without entries still pass, so the replica keeps its leader while it falls behind; see
+			// Requests without entries still pass, so that the replica keeps following the leader while falling behind; see
 			// spaceGuard.
 			g.catchUp.reached.Store(false)
 			rpc.Respond(nil, errDiskFull)
@@ -58,8 +59,8 @@ func (inst *instance) admitSnapshot(rpc hraft.RPC, req *hraft.InstallSnapshotReq
 	case req.Term < term: // from a deposed leader; Raft rejects it
 		return true
 	case req.LastLogIndex <= g.snapshots.Last().Index:
-		// This replica has that snapshot or a newer one. Installing it would move Raft's indexes and configuration
-		// backwards.
+		// This replica already has that snapshot or a newer snapshot. Installing the snapshot would move Raft's indexes and
+		// configuration backwards, so only report success.
 		rpc.Respond(&hraft.InstallSnapshotResponse{RPCHeader: hraft.RPCHeader{ProtocolVersion: 3}, Term: term, Success: true}, nil)
 		return false
 	case !g.receiver.CanInstall(req.LastLogIndex):
@@ -69,8 +70,8 @@ func (inst *instance) admitSnapshot(rpc hraft.RPC, req *hraft.InstallSnapshotReq
 	return true
 }
 
-// validateAppend rejects an append with an undecodable configuration. Raft would write it to the log, and then panic on
-// it at every start.
+// validateAppend rejects an append with an undecodable configuration. Raft would write the entry to the log, and then panic at
+// every start.
 func validateAppend(req *hraft.AppendEntriesRequest) error {
 	for _, e := range req.Entries {
 		if e.Type != hraft.LogConfiguration {
@@ -83,18 +84,19 @@ func validateAppend(req *hraft.AppendEntriesRequest) error {
 	return nil
 }
 
-// adaptAppend works around two faults in hashicorp/raft's follower.
+// adaptAppend works around two faults in hashicorp/raft's follower. first is the first index of this replica's log, or 0 if the
+// log is empty. snap is the replica's latest snapshot.
 //
-// First, the follower advances its commit index to the end of its own log, although the request only proves the entries
-// that it carries; later ones may conflict with the leader's log. Figure 2 of the Raft paper requires the minimum of
-// the leader's commit index and the last new entry.
+// First, the follower can advance its commit index to the end of its own log, although a request proves only the entries up to
+// the last that it carries. Later entries may conflict with the leader's log. Figure 2 of the Raft paper requires the minimum of
+// the leader's commit index and the last new entry. So if a request carries entries 9 and 10 with commit index 12, adaptAppend
+// lowers the commit index to 10.
 //
-// Second, the follower rejects a request whose previous entry is covered by its snapshot, because it cannot compare
-// terms. A leader backs up that far after a few transient failures, and would then keep sending its own, possibly
-// older, snapshot. Everything in a snapshot is committed, so any leader of the same or a later term has it. adaptAppend
-// drops the covered entries and checks only the snapshot's term.
-//
-// first is the first index of this replica's log, or 0 if the log is empty. snap is its latest snapshot.
+// Second, the follower rejects a request whose previous entry is covered by the follower's snapshot, because the entry's term is
+// no longer known. A leader backs up that far after a few transient failures, and would then keep sending its own, possibly
+// older, snapshot. Everything in a snapshot is committed, so any leader of the same or a later term has the same entries.
+// adaptAppend therefore drops the covered entries and checks only the snapshot's term. With a snapshot at index 100 and an empty
+// log, a request with entries 98 to 105 is trimmed to 101 to 105.
 func adaptAppend(req *hraft.AppendEntriesRequest, first uint64, snap snapshot.Point) {
 	prev, n := req.PrevLogEntry, uint64(len(req.Entries))
 	req.LeaderCommitIndex = min(req.LeaderCommitIndex, prev+n)
@@ -105,12 +107,12 @@ func adaptAppend(req *hraft.AppendEntriesRequest, first uint64, snap snapshot.Po
 		return // Raft can compare the previous entry
 	}
 	covered := min(snap.Index-prev, n) // entries that the snapshot covers
-	// Only the term at the snapshot's index is known. That index may be an entry of the request, or prev.
+	// Only the term at snap.Index is known. snap.Index may be the index of an entry in the request, or prev.
 	entryConflicts := covered > 0 && prev+covered == snap.Index && req.Entries[covered-1].Term != snap.Term
 	prevConflicts := covered == 0 && prev == snap.Index && req.PrevLogTerm != snap.Term
 	if entryConflicts || prevConflicts {
-		return // conflicts with committed entries; let Raft reject it
+		return // the request conflicts with committed entries; let Raft reject it
 	}
 	req.Entries = req.Entries[covered:]
-	req.PrevLogEntry, req.PrevLogTerm = 0, 0 // nothing to compare
+	req.PrevLogEntry, req.PrevLogTerm = 0, 0 // makes Raft skip its check of the previous entry
 }

@@ -2,17 +2,19 @@ package raft
 
 import hraft "github.com/hashicorp/raft"
 
-// hashicorp/raft limits an append by entry count, but entries range from a few bytes to 1 MiB. With a count that is
-// safe for large entries, a lagging follower would get only four small ones per round trip and fsync, and might never
-// catch up. So the replica adds entries up to a byte limit.
+// hashicorp/raft limits an append by entry count, but entries range from a few bytes to 1 MiB. With a count that is safe for
+// large entries, a lagging follower would get only four small entries per round trip and fsync, and might never catch up. So
+// extend adds entries up to a byte limit: an append can carry 64 entries of 1 KiB, or 16 entries of 64 KiB.
 const (
 	appendEntries    = 4       // the library's limit, regardless of size
 	appendBytes      = 1 << 20 // extend stops when an append has this many bytes
-	maxAppendEntries = 64      // bounds the Apply calls that a heartbeat can wait behind on a slow follower
+	maxAppendEntries = 64      // bounds the Apply calls that can delay a heartbeat on a slow follower
 )
 
-// PrepareAppend extends a full append, and returns ErrNotLeader if its term has ended. The log is read without a lock,
-// so a new leader may have replaced its tail meanwhile, and a follower still in the old term would accept the mixture.
+// PrepareAppend extends an append that has reached the library's limit, and returns ErrNotLeader if the append's term has ended.
+//
+// The term check is needed because the log is read without a lock. A new leader may have replaced the log's tail during the
+// reads, and a follower that is still in the old term would accept the mix of old and new entries.
 func (inst *instance) PrepareAppend(args *hraft.AppendEntriesRequest) error {
 	if len(args.Entries) == 0 {
 		return nil
@@ -23,7 +25,7 @@ func (inst *instance) PrepareAppend(args *hraft.AppendEntriesRequest) error {
 	if len(args.Entries) == appendEntries {
 		args.Entries = inst.extend(args.Entries) // the library reads the sent entries from args
 	}
-	// This check must follow the last read of the log. If the term still holds, no other leader has changed the log.
+	// This check must follow the last read of the log. If the term is unchanged, no other leader has changed the log.
 	if inst.raft.CurrentTerm() != args.Term {
 		return ErrNotLeader
 	}

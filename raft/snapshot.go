@@ -21,12 +21,12 @@ func (g *Group) snapshotConfig() snapshot.Config {
 	}
 }
 
-// ShortOfLogSpace reports whether the leader should delay the commands that can wait, so that a snapshot transfer ends
-// before its pinned log runs out of disk space. It does not block.
+// ShortOfLogSpace reports whether the leader should throttle the commands that can wait, so that a snapshot transfer finishes
+// before the log that the transfer pins runs out of disk space. It does not block.
 func (g *Group) ShortOfLogSpace() bool { return g.sender.ShortOfLogSpace() }
 
-// snapshotHost answers the questions of a group's snapshot.Sender and snapshot.Receiver. It is a type of its own, so
-// that its methods are not part of the API of Group.
+// snapshotHost implements the callbacks of a group's snapshot.Sender and snapshot.Receiver. A separate type keeps these methods
+// out of the API of Group.
 type snapshotHost struct{ group *Group }
 
 func (h snapshotHost) Leads() bool          { return h.group.Leadership().Leader }
@@ -41,7 +41,8 @@ func (h snapshotHost) Members() map[string]snapshot.Progress {
 	return members
 }
 
-// WithinTrailing reports whether a follower whose log ends at index is safely within the log that truncation retains.
+// WithinTrailing reports whether a follower whose log ends at index lags by at most half of the trailing log that truncation
+// retains.
 func (h snapshotHost) WithinTrailing(index uint64) bool {
 	g := h.group
 	limits := g.logLimits()

@@ -1,11 +1,16 @@
 package raft
 
-// Only the replica that began a snapshot transfer can resume it, because it has the export and has pinned the log after it.
-// It keeps both when it loses the leadership, and reports itself as the source. A successor that would have to start the
-// transfer again returns the leadership to it instead.
+// A change of leader would restart a snapshot transfer from the beginning. Only the replica that began the transfer, the source,
+// can resume, because only the source has the export and has pinned the log after the export. So a deposed source keeps both, and
+// reports GroupStatus.SourceTerm. A new leader that would have to restart the transfer returns the leadership to the source
+// instead.
 //
-// The source could also finish the copy as a follower. But then every voter would have to pin its log, because any of them
-// might lead when the copy ends.
+// For example, a is sending a snapshot to e when a pauses for 2 s, and b is elected. b sees the SourceTerm of a, waits up to 6 s
+// (twice RPCTimeout) for a to catch up, and transfers the leadership back. If a does not recover in time, b sends its own
+// snapshot.
+//
+// The source could also finish the copy as a follower. But then every voter would have to pin its log, because any voter might be
+// the leader when the copy ends.
 
 import (
 	"slices"
@@ -17,10 +22,11 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// repeatSuspensionWindow is the time within which a second suspension shows that a source is degraded, and has not merely paused.
+// repeatSuspensionWindow separates a single pause from a lasting fault: a source that the watchdog suspends twice within this
+// time counts as degraded.
 const repeatSuspensionWindow = time.Minute
 
-// sourceTerm returns GroupStatus.SourceTerm. It is 0 if the leadership must not come back to this replica.
+// sourceTerm returns the value for GroupStatus.SourceTerm, or 0 if the leadership must not return to this replica.
 func (g *Group) sourceTerm() uint64 {
 	isDegraded := g.status.wasSuspendedTwiceWithin(repeatSuspensionWindow)
 	g.node.mu.Lock()
@@ -31,8 +37,8 @@ func (g *Group) sourceTerm() uint64 {
 	return g.sender.SourceTerm()
 }
 
-// yieldToSource tries to transfer the leadership to the source, while inTerm returns true. It returns nil if this replica
-// should itself send a snapshot to follower.
+// yieldToSource tries to transfer the leadership to the source, for as long as inTerm returns true. It returns nil if this
+// replica should send the snapshot to follower itself.
 func (inst *instance) yieldToSource(follower string, inTerm func() bool) error {
 	g := inst.group
 	start := time.Now()
@@ -54,7 +60,7 @@ func (inst *instance) yieldToSource(follower string, inTerm func() bool) error {
 				break
 			}
 			g.logger.Warn("leadership transfer failed", "to", peer.Name, "error", err)
-			pause = g.cfg.RPCTimeout // each attempt holds up the group's commands
+			pause = g.cfg.RPCTimeout // each attempt pauses the group's commands
 		}
 		if !tick.Sleep(inst.ctx, pause) {
 			return ErrClosed
@@ -63,8 +69,8 @@ func (inst *instance) yieldToSource(follower string, inTerm func() bool) error {
 	return ErrNotLeader
 }
 
-// newerSource returns the voter that has sent a snapshot most recently. It returns false if that is this replica, or one
-// that should not lead. A voter that is not live counts, because it may only have paused.
+// newerSource returns the voter that has offered a snapshot most recently. found is false if that voter is this replica or should
+// not lead. Voters that are not live are included, because they may only have paused.
 func (g *Group) newerSource() (peer peerset.State, found bool) {
 	newest := g.sender.SourceTerm()
 	for _, m := range g.Members() {

@@ -11,18 +11,21 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// spaceGuard keeps a replica that is short of disk space from holding up the others, and lets it recover without an
-// operator:
+// spaceGuard keeps a replica that is low on disk space from blocking the group, and lets the replica recover without an operator:
 //
-//  1. While the other replicas form a quorum, the replica refuses entries and snapshots that would leave it less than
-//     half of FullSpace, and so falls behind. If it wrote until the disk was full, it could not even store the entries
-//     that delete the backlog.
-//  2. If the leader's replica would fit in place of its own, it discards its own and rejoins as a new member, like a
-//     damaged replica (see members.go). A snapshot therefore needs no room for a second copy.
-//  3. It discards only while every other node of the group is a healthy voter that is ahead of it. Raft's safety does not depend on
-//     this, because the new generation never votes as the old one. The rule keeps a copy that might still be needed.
+//  1. While the other replicas form a quorum, the replica refuses entries and snapshots that would leave less than half of
+//     Store.FullSpace free, and so falls behind. A replica that filled its disk completely could not even store the entries that
+//     delete the backlog.
+//  2. If a copy of the leader's replica would fit in place of the local data, the replica discards its data and rejoins as a new
+//     member, like a damaged replica (see damage.go). A snapshot therefore needs no room for a second copy.
+//  3. The replica discards its data only while every other node of the group is a healthy voter that is further ahead. This rule
+//     protects a copy that might still be needed. Raft's safety does not depend on the rule, because the new log generation never
+//     votes under the old ID.
 //
-// Keeping the replica's ID would spare the membership changes, but it would then vote without the entries that it has
+// For example, with a FullSpace of 256 MiB, a follower with 10 GiB of data refuses entries once less than 128 MiB is free. When
+// consumers have shrunk the leader's replica to 2 GiB, the follower discards its 10 GiB and receives a snapshot.
+//
+// Keeping the replica's ID would avoid the membership changes, but the replica would then vote without the entries that it has
 // acknowledged.
 type spaceGuard struct {
 	group        *Group
@@ -34,11 +37,11 @@ type spaceGuard struct {
 // sizeInterval is how often a replica measures its size while no disk is full.
 const sizeInterval = 3 * time.Second
 
-// minFree returns the free bytes that a replica keeps while the group can do without it.
+// minFree returns the bytes that a replica leaves free while the group can commit without the replica.
 func (sg *spaceGuard) minFree() int64 { return sg.group.cfg.Store.FullSpace() / 2 }
 
-// healthyPeers returns the status of the group's leader, and of the live peers that vote in its term and have disk
-// space, which may include the leader. The leader is nil if no live peer leads.
+// healthyPeers returns the status of the group's leader, or nil if no live peer leads. healthy holds the live peers that vote in
+// the leader's term, are undamaged and have disk space, which may include the leader.
 func (sg *spaceGuard) healthyPeers() (leader *membership.GroupStatus, healthy []*membership.GroupStatus) {
 	for s, gs := range sg.group.peerReplicas() {
 		if gs.Leader && (leader == nil || gs.Term > leader.Term) {
@@ -59,14 +62,14 @@ func (sg *spaceGuard) peersHaveQuorum() bool {
 	return leader != nil && len(healthy) > len(leader.Voters)/2
 }
 
-// refusesEntries reports whether this replica stays behind to save its remaining disk space.
+// refusesEntries reports whether this replica must refuse new entries to save its remaining disk space.
 func (sg *spaceGuard) refusesEntries() bool {
 	space := sg.group.node.space()
 	return space.Total > 0 && space.Free < sg.minFree() && sg.peersHaveQuorum()
 }
 
-// check runs periodically, and measures the replica. A follower with a full disk also checks whether the leader's replica
-// would fit in place of its own.
+// check runs every truncateInterval, and refreshes reportedSize when due. On a follower that refuses entries, check also requests
+// a discard if the leader's replica would fit in place of the local data.
 func (sg *spaceGuard) check() {
 	g := sg.group
 	isFull := func(r Report) bool { return r.Live && r.DiskLevel == storage.SpaceFull }
@@ -83,9 +86,9 @@ func (sg *spaceGuard) check() {
 	}
 }
 
-// admitOffer returns an error that wraps storage.ErrNoSpace if a snapshot of the given size is not expected to fit.
-// others is the size of the snapshots that the node's other groups are receiving. The size is an upper estimate, so a
-// replica that the quorum needs tries anyway.
+// admitOffer returns an error that wraps storage.ErrNoSpace if a snapshot of size bytes is not expected to fit. others is the
+// size of the snapshots that the node's other groups are receiving. size is an upper estimate, so a replica that the quorum needs
+// accepts the offer anyway.
 func (sg *spaceGuard) admitOffer(im *storage.Import, size, others int64) error {
 	space := sg.group.cfg.Store.PollSpace()
 	needed := max(size-im.Staged(), 0) + others + sg.minFree()
@@ -104,8 +107,8 @@ func (sg *spaceGuard) requestDiscard(leaderSize int64) {
 	}
 }
 
-// shouldDiscard reports whether this replica is expendable, and a copy of the leader's would fit only in its place.
-// leaderSize is 0 if it is unknown.
+// shouldDiscard reports whether this replica is expendable, and a copy of the leader's replica would fit only after discarding
+// this replica. leaderSize is in bytes, or 0 if unknown.
 func (sg *spaceGuard) shouldDiscard(leaderSize int64) bool {
 	g := sg.group
 	_, healthy := sg.healthyPeers()
@@ -121,14 +124,14 @@ func (sg *spaceGuard) shouldDiscard(leaderSize int64) bool {
 	}
 	_, freed, err := g.state.DiskUsage()
 	space := g.cfg.Store.PollSpace()
-	// Discarding must be both necessary and sufficient: the copy does not fit beside this replica, and in its place it
-	// leaves a disk that is not full.
+	// Discarding must be both necessary and sufficient: the copy does not fit next to this replica, and the disk is not full once
+	// the copy has replaced this replica.
 	left := space.Free - leaderSize
 	return err == nil && !space.Waiting && left < sg.minFree() && left+freed >= g.cfg.Store.FullSpace()
 }
 
-// discardIfRequested completes requestDiscard. The Raft instance must be closed. Closing takes time, so it checks the
-// conditions again.
+// discardIfRequested completes requestDiscard. The Raft instance must be closed. Because closing takes time, the conditions are
+// checked again.
 func (sg *spaceGuard) discardIfRequested() {
 	g := sg.group
 	size := sg.discardFor.Swap(0)

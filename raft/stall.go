@@ -10,25 +10,29 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/membership"
 )
 
-// No election replaces a leader that sends heartbeats but does not serve, so it has to hand over. Package membership decides
-// when, and to whom.
+// A stalled leader still sends heartbeats but does not serve. No election replaces such a leader, so the leader has to hand over
+// voluntarily. Package membership decides when, and to which follower.
 //
-// Each node measures how long the work that it sent has been waiting, and passes the result to ReportStalls. The
-// reports travel on the control stream, which shares nothing with the data path. reach.go handles a fault of that stream.
+// Each node measures how long the work that it sent has been waiting, and passes the result to ReportStalls. The reports travel
+// on the control stream, which shares nothing with the data path. For example, if the publishes that b and c sent to leader a
+// make no progress for 5 s (StallTimeout), a reads both reports and hands over to b or c. reach.go handles a fault of the control
+// stream itself.
 
 // Stall describes work that the reporting node sent to a node, and that is making no progress.
 type Stall = membership.Stall
 
-// StallTimeout is how long work may make no progress before its leader counts as stalled.
+// StallTimeout is how long work may make no progress before the leader counts as stalled.
 const StallTimeout = membership.StallTimeout
 
-// handoverReportTime is how long Group.Stalled keeps reporting a handover, so that a periodic health check sees it.
+// handoverReportTime is how long Group.Stalled keeps reporting a handover, so that a periodic health check does not miss the
+// handover.
 const handoverReportTime = 10 * time.Second
 
-// AllGroups is the Group of a Stall that affects all traffic to a node.
+// AllGroups is the value of Stall.Group for a stall that affects all traffic to a node.
 const AllGroups = ^uint32(0)
 
-// ReportStalls replaces this node's report, and takes ownership of stalls. Call it at least once a second.
+// ReportStalls replaces the stalls that this node reports to its peers, and takes ownership of the slice. Call it at least once a
+// second.
 func (n *Node) ReportStalls(stalls []Stall) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -44,9 +48,9 @@ func (n *Node) ownStalls() []Stall {
 	return n.stalls
 }
 
-// stallReports collects the reports of this node and its live peers. Time during which either end was down does not
-// count: a dead node is a matter for elections, and a restarted one needs a moment to connect. Nor does the
-// allowance for slow disks, if the work may be waiting for a commit.
+// stallReports collects the stalls that this node and its live peers report for this group, and shortens each Stall.For in two
+// ways. Time during which either node was down does not count, because elections handle a dead node, and a restarted node needs a
+// moment to connect. The allowance for slow disks is subtracted if the work may be waiting for a commit.
 func (g *Group) stallReports() membership.StallReports {
 	n := g.node
 	all := membership.StallReports{n.Name(): n.ownStalls()}
@@ -69,8 +73,8 @@ func (g *Group) stallReports() membership.StallReports {
 	return reports
 }
 
-// senders returns the nodes whose stalls count for or against a leader: the voters, and the live members that do not
-// store the group but send it their clients' work.
+// senders returns the nodes whose stalls are used to judge a leader: the voters, and the live members that do not store the group
+// but forward their clients' work to the leader.
 func (g *Group) senders(voters []string) []string {
 	roster := g.node.roster.current()
 	if !membership.Placed(roster, g.id) {
@@ -85,14 +89,14 @@ func (g *Group) senders(voters []string) []string {
 	return senders
 }
 
-// replaceStalledLeader hands the leadership to one of candidates if this leader is stalled, and reports whether it
-// tried.
+// replaceStalledLeader hands the leadership to a node in candidates if this leader is stalled, and reports whether a handover was
+// attempted.
 func (inst *instance) replaceStalledLeader(stalls membership.StallReports, voters, candidates []string) bool {
 	g := inst.group
 	term := inst.raft.CurrentTerm()
 	self := g.node.Name()
 	last := g.status.lastHandover()
-	// A fault of the control streams comes first, because it also hides the peers' stall reports.
+	// Check the control streams first, because a fault there also hides the peers' stall reports.
 	best, stalledWith := inst.betterConnected()
 	if len(best) == 0 {
 		senders := g.senders(voters)
@@ -113,9 +117,9 @@ func (inst *instance) replaceStalledLeader(stalls membership.StallReports, voter
 	g.status.recordHandover(last.Next(self, term))
 	g.counts.handovers.Add(1)
 
-	// A transfer needs the proposer and Raft's main goroutine, and either may be stuck. If it has not succeeded within
-	// StallLimit, the watchdog disconnects the replica until handoverOp ends, which forces an election. Stepping down
-	// is not enough: if this replica rejoined before that election was decided, it could win it.
+	// A transfer needs the proposer and Raft's main goroutine, and either may be stuck. If the transfer has not succeeded within
+	// StallLimit, the watchdog disconnects the replica, which forces an election. After a failed transfer, keep handoverOp
+	// running until another node leads, because this replica could win the election if it reconnected earlier.
 	ctx, cancel := context.WithTimeout(g.ctx, g.stallLimit()+10*g.cfg.HeartbeatTimeout+g.DiskAllowance())
 	defer cancel()
 	g.watchdog.handoverOp.Begin()
@@ -126,8 +130,8 @@ func (inst *instance) replaceStalledLeader(stalls membership.StallReports, voter
 	return true
 }
 
-// Stalled describes a stall that keeps this node from serving the group, for health checks. It returns "" if there is
-// none. A healthy leader does not count as stalled because of a faulty sender's report.
+// Stalled returns a description, for health checks, of a stall that keeps this node from serving the group, or "" if there is no
+// stall. A faulty sender's report does not make a healthy leader count as stalled.
 func (g *Group) Stalled() string {
 	if g.node.space().Waiting {
 		return "" // a full disk is backpressure, and is reported as such

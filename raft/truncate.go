@@ -11,8 +11,9 @@ import (
 // truncateInterval is how often a group checks the size of its log.
 const truncateInterval = 500 * time.Millisecond
 
-// truncate bounds the log by bytes; Raft's own triggers count entries, which can be 1 MiB each. It makes Raft record a
-// snapshot, which flushes the state and truncates the log except for a trailing part for lagging followers.
+// truncate bounds the log by bytes, because Raft's own triggers count entries, which can be 1 MiB each. When the log has grown
+// enough, truncate makes Raft record a snapshot. That flushes the state and truncates the log, except for a trailing part for
+// lagging followers. truncate also runs the periodic checks of disk space and snapshot transfers.
 func (g *Group) truncate() {
 	g.receiver.Expire()
 	g.space.check()
@@ -22,16 +23,19 @@ func (g *Group) truncate() {
 	}
 }
 
-// logLimits bounds the length of one group's log. Most fields correspond to those of Config.
+// logLimits bounds the length of one group's log. Most fields correspond to the Config field of the same name.
 type logLimits struct {
 	snapshotBytes, trailingBytes int64
 	trailingMin                  uint64
-	usualBytes                   int64 // a longer log counts as pinned
+	usualBytes                   int64 // the log beyond this size counts as pinned by a snapshot transfer
 }
 
-// logLimits returns the configured limits, lowered so that the logs of all groups together take at most an eighth of
-// the volume, unless a transfer pins them. While the disk is full the logs shrink to an eighth of that, except for
-// entries that a live replica still needs. A replica that is down pins nothing; it gets a snapshot later.
+// logLimits returns the configured limits, lowered so that the logs of all groups together take at most an eighth of the volume,
+// unless a transfer pins a log. While the disk is full, the limits shrink to an eighth again, except for entries that a live
+// replica still needs. A replica that is down pins nothing, and gets a snapshot later.
+//
+// For example, with 16 groups on an 8 GiB volume, snapshotBytes and trailingBytes are 32 MiB each instead of 64 MiB, and 4 MiB
+// each while the disk is full.
 func (g *Group) logLimits() logLimits {
 	const maxEntryBytes = 1 << 20
 	volume := g.cfg.Store.VolumeSize()
@@ -42,7 +46,7 @@ func (g *Group) logLimits() logLimits {
 	}
 	l.usualBytes = 2 * (l.snapshotBytes + l.trailingBytes)
 	if g.cfg.Store.Space().Level == storage.SpaceFull {
-		// Keep what live followers lack, since they would otherwise need a snapshot.
+		// Keep the entries that live followers lack, so that those followers do not need a snapshot.
 		needed := l.trailingBytes / 8
 		for _, r := range g.Reports() {
 			if r.Live {
@@ -56,8 +60,8 @@ func (g *Group) logLimits() logLimits {
 	return l
 }
 
-// wantsSnapshot reports whether to record a snapshot now. It returns false while an outgoing transfer needs the current
-// record, or an incoming one is about to replace it.
+// wantsSnapshot reports whether to record a snapshot now. It returns false while an outgoing transfer needs the current snapshot
+// record, or an incoming transfer is about to replace the record.
 func (g *Group) wantsSnapshot() bool {
 	if g.receiver.Busy() || g.sender.NeedsRecord() {
 		return false
@@ -80,7 +84,7 @@ func (g *Group) wantsSnapshot() bool {
 	return err == nil && g.bytesBetween(record, durable) >= limits.snapshotBytes/4
 }
 
-// canShrink reports whether the log has much more before an index than the limits allow.
+// canShrink reports whether the part of the log before index is much larger than limits allow.
 func (g *Group) canShrink(limits logLimits, index uint64) bool {
 	return index >= g.log.First()+limits.trailingMin &&
 		g.bytesBetween(0, index) > 2*limits.trailingBytes+limits.snapshotBytes

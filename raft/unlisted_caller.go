@@ -11,29 +11,33 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/peerset"
 )
 
-// A member whose directory was emptied, and whose Config.Peers still lists only itself, looks like the first node of a
-// new cluster. The only sign of the real cluster is that its members keep polling the address. Such a caller is a
-// stranger: a member of a cluster with this node's cluster name, whom this node does not list.
+// A member whose directory was emptied, and whose Config.Peers still lists only itself, looks like the first node of a new
+// cluster. For example, a starts alone, b and c are added later, and then a loses its disk. The only sign of the real cluster is
+// that b and c keep polling the address of a. To a, they are unlisted callers: members of a cluster with the same cluster name
+// that this node does not list.
 //
-// An empty node that would form a cluster alone first listens for strangers, and does not form one after any has called.
+// So an empty node that would form a cluster alone first listens for unlisted callers, for 4 s by default, and forms no cluster
+// once a call has arrived.
 //
-// A stranger can also show that this directory is out of date, because it lacks the addition of that member. A single
-// member that is called by its own formation is an old copy, and stops its replicas. A recovered node listens first too,
-// and stays pending while a member of a predecessor calls.
+// An unlisted caller can also prove that this directory is outdated, because the directory lacks the caller's addition:
 //
-// A stranger cannot be verified to be a member, so it gets no data, and this node never follows it.
+//   - A single member that is called by a member of its own formation runs on an old copy, and stops its replicas.
+//   - A recovered node also listens first, and stays pending while a member of a predecessor formation calls.
+//
+// This node cannot verify that an unlisted caller is a member, so it sends the caller no data, and never joins the caller's
+// cluster.
 
 // ErrUnlisted is wrapped by an error from Config.VerifyName if the peer owns its name, but may not connect to this node.
 var ErrUnlisted = errors.New("not in this node's member list")
 
-// ErrNotAdded is wrapped by an error from a connection of Config.Dial if the peer belongs to a cluster, and has refused this
-// node before the handshake because it is not a member.
+// ErrNotAdded is wrapped by an error from a connection that Config.Dial returned, if the peer belongs to a cluster and has
+// refused this node before the handshake because this node is not a member.
 var ErrNotAdded = peerset.ErrNotAdded
 
-// unlistedCallExpiry is how long a node that has formed a cluster reports a stranger after its last call.
+// unlistedCallExpiry is how long after the last call a node that has formed a cluster keeps reporting an unlisted caller.
 const unlistedCallExpiry = 10 * time.Second
 
-// unlistedCallers records the latest call of a stranger.
+// unlistedCallers records the latest call from an unlisted caller.
 type unlistedCallers struct {
 	node   *Node
 	opened time.Time
@@ -43,9 +47,9 @@ type unlistedCallers struct {
 	lastCall time.Time
 }
 
-// handleCall handles a call from a possible stranger. If the call reveals a problem with this node, notice returns the
-// explanation for the caller, and otherwise "". It then also records the call or, if this directory is an old copy,
-// stops all replicas.
+// handleCall handles a poll from a node that may be an unlisted caller. If the call reveals a problem with this node, handleCall
+// returns an explanation for the caller, and either records the call or, if this directory is an old copy, stops all replicas.
+// Otherwise handleCall returns "".
 func (w *unlistedCallers) handleCall(from, formation string) string {
 	n := w.node
 	name := membership.NodeOf(from)
@@ -54,16 +58,17 @@ func (w *unlistedCallers) handleCall(from, formation string) string {
 	removed := slices.Contains(rec.Roster.Removed, name)
 	switch {
 	case formation == "" || !membership.ValidName(name) || name == n.Name() || n.peers.Member(name) != nil:
-		// The caller is not a stranger: it belongs to no cluster, has no usable name of its own, or is a listed member.
+		// The caller is not an unlisted caller: it belongs to no cluster, has an invalid name or this node's name, or is a listed
+		// member.
 		return ""
 	case formation == own.Formation:
-		// The caller belongs to this node's own formation, but the Roster does not list it.
+		// The caller belongs to this node's own formation, but is not in the Roster.
 		if removed || len(rec.Roster.Nodes) > 1 {
-			// A former member may still call. And a node with other members may just have missed an addition, which it
-			// will learn from them.
+			// A removed member may still call. And if the Roster has other members, this node may just have missed an addition,
+			// and will learn of it from those members.
 			return ""
 		}
-		// A single member commits every addition itself, so only an old copy of its directory can lack one.
+		// A single member commits every addition itself, so a missing addition proves that this directory is an old copy.
 		n.stopRolledBack()
 		return "its data directory is a copy from before the cluster grew; move that away, and start it with a " +
 			"cluster.nodes that lists the members"
@@ -73,14 +78,14 @@ func (w *unlistedCallers) handleCall(from, formation string) string {
 		w.record(name)
 		return errPending.Error()
 	case own.Generation > 0 || own.State == membership.StateRestored:
-		// An operator recovered or restored this cluster on purpose, and members of the earlier one may still call.
+		// An operator recovered or restored this cluster on purpose, and members of the earlier cluster may still call.
 		return ""
 	case own.Member() && !n.roster.singleMember():
 		// Other members agreed to this cluster, so this node did not form it alone by mistake.
 		return ""
 	}
-	// This node has either not formed a cluster yet, which mayFormCluster now keeps it from doing alone, or has formed one
-	// alone before the stranger's first call.
+	// Either this node has not formed a cluster yet, and the recorded call keeps the node from forming a cluster alone (see
+	// mayFormCluster). Or the node formed a cluster alone before the first call arrived.
 	first := w.record(name)
 	if !own.Member() {
 		return "it has an empty data directory, and its cluster.nodes does not list the members; correct that and restart it"
@@ -92,12 +97,12 @@ func (w *unlistedCallers) handleCall(from, formation string) string {
 		"move its data directory away, and start it with a cluster.nodes that lists the members"
 }
 
-// record stores a call, and reports whether it is the first one within unlistedCallExpiry.
+// record stores a call, and reports whether no call was recorded in the previous unlistedCallExpiry.
 func (w *unlistedCallers) record(name string) (first bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	first = time.Since(w.lastCall) > unlistedCallExpiry
-	if name == w.name || time.Since(w.lastCall) > unlistedCallExpiry/2 { // several callers must not flood the log in turn
+	if name == w.name || time.Since(w.lastCall) > unlistedCallExpiry/2 { // alternating names would flood the log
 		w.name = name
 		w.lastCall = time.Now()
 	}
@@ -114,11 +119,10 @@ func (w *unlistedCallers) latest() (name string, called time.Time) {
 func (w *unlistedCallers) mayFormCluster() (bool, error) {
 	n := w.node
 	if len(n.names) > 1 || n.cfg.Listener == nil {
-		// A node with configured peers needs their agreement anyway, and no stranger can call a node without a
-		// listener.
+		// A node with configured peers needs their agreement anyway, and a node without a listener cannot be called.
 		return true, nil
 	}
-	// The call never expires here: the existing cluster still has its data when its members fall silent.
+	// unlistedCallExpiry does not apply here, because the existing cluster still has its data when its members stop calling.
 	if name, _ := w.latest(); name != "" {
 		return false, fmt.Errorf("cluster.nodes lists only this node, but node %s of an existing cluster with the same name has "+
 			"contacted it; list that cluster's members in cluster.nodes and restart, or set another cluster.id for a new cluster", name)
@@ -126,14 +130,15 @@ func (w *unlistedCallers) mayFormCluster() (bool, error) {
 	return w.hasListenedLongEnough(), nil
 }
 
-// hasListenedLongEnough reports whether this node has listened for long enough that any running member would have called. A
-// member's last attempt may have to time out, and it then pauses for up to a second.
+// hasListenedLongEnough reports whether any running member would have called this node by now. A member's previous attempt may
+// first have to time out (RPCTimeout), and the member then backs off for up to a second.
 func (w *unlistedCallers) hasListenedLongEnough() bool {
 	cfg := &w.node.cfg
 	return cfg.Listener == nil || time.Since(w.opened) >= cfg.RPCTimeout+time.Second/time.Duration(max(cfg.TimeScale, 1))
 }
 
-// mayConfirm reports whether strangers allow this node, which is recovered, to end its pending state.
+// mayConfirm reports whether this recovered node may end its pending state: the node has listened for long enough, and no
+// unlisted caller has called recently.
 func (w *unlistedCallers) mayConfirm() bool {
 	if name, called := w.latest(); time.Since(called) <= unlistedCallExpiry {
 		w.node.setProblem(fmt.Sprintf("this node was recovered from an outdated data directory: node %s of the original cluster "+
@@ -144,8 +149,8 @@ func (w *unlistedCallers) mayConfirm() bool {
 	return w.hasListenedLongEnough()
 }
 
-// SecondCluster returns a description, with the remedy, if this node has formed a cluster alone, and a member of another
-// cluster with the same name has just contacted it. Otherwise it returns "". It does not block.
+// SecondCluster returns a description of the problem and its remedy if this node has formed a cluster alone, and a member of
+// another cluster with the same name has called within the last 10 s. Otherwise the result is "". SecondCluster does not block.
 func (n *Node) SecondCluster() string {
 	name, called := n.unlistedCallers.latest()
 	own := n.record().Membership

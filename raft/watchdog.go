@@ -9,8 +9,8 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// watchdogState is a group's part of the watchdog. The goroutine that makes a call begins and ends its Operation. Only the
-// goroutine of Node.watchdog writes the other fields. All are atomic, so there is no lock.
+// watchdogState is the watchdog's state for one group. The goroutine that makes a timed call begins and ends the call's
+// Operation. Only the Node.watchdog goroutine writes the other fields. All fields are atomic, so there is no lock.
 type watchdogState struct {
 	logOp, applyOp raftstore.Operation
 	handoverOp     raftstore.Operation // a stalled leader is handing over
@@ -22,18 +22,23 @@ func (w *watchdogState) operations() []*raftstore.Operation {
 	return []*raftstore.Operation{&w.logOp, &w.applyOp, &w.handoverOp}
 }
 
-// watchdog times the groups' log writes and Apply calls. After StallLimit it disconnects the replica, so that the
-// others elect a leader. After HangLimit it ends the process. Time spent waiting for disk space or while the process
-// was paused counts only towards StallLimit. So does the time up to an Apply's latest writes: ending the process
-// would not help a slow entry, which every replica has to apply, and again after a restart.
+// watchdog times the groups' log writes and Apply calls. After StallLimit (1 s by default) the watchdog disconnects the replica,
+// so that the other replicas elect a leader. After HangLimit (10 s) the watchdog ends the process.
 //
-// StallLimit grows if a quorum's disks are slow (slow_disks.go). HangLimit grows with this node's completed syncs, because a
-// restart does not help a disk that is merely slow.
+// Some time counts towards StallLimit, but is exempt from HangLimit:
+//
+//   - Time spent waiting for disk space.
+//   - Time during which the process was paused.
+//   - The time up to an Apply's latest write. Ending the process would not help with a slow entry, because every replica has to
+//     apply the entry, and would apply it again after a restart.
+//
+// StallLimit grows if a quorum's disks are slow (slow_disks.go). HangLimit grows with the duration of this node's completed
+// syncs, because a restart does not help a disk that is merely slow.
 //
 // stall.go handles stalls higher up the data path, and falls back on the same disconnection.
 func (n *Node) watchdog() {
 	interval := max(min(n.cfg.StallLimit/10, 100*time.Millisecond), time.Millisecond)
-	// An operation that begins during this longer wait is seen well before it reaches StallLimit.
+	// An operation that begins during idleInterval is still seen well before it reaches StallLimit.
 	idleInterval := 4 * interval
 	last := time.Now()
 	tick.Poll(n.ctx, interval, idleInterval, func() (idle bool) {
@@ -57,8 +62,8 @@ func (n *Node) watchdog() {
 	})
 }
 
-// exemptTime returns how much of the time since the watchdog's last tick is not the disk's fault. That is all of it if
-// writers are waiting for space, or if the tick is so late that the process must have been paused.
+// exemptTime returns how much of passed, the time since the watchdog's last tick, is exempt from the hang limit. The whole time
+// is exempt if writers are waiting for space, or if the tick is so late that the process must have been paused.
 func exemptTime(passed, stall time.Duration, waiting bool) time.Duration {
 	if waiting || passed >= stall {
 		return passed
@@ -66,8 +71,11 @@ func exemptTime(passed, stall time.Duration, waiting bool) time.Duration {
 	return 0
 }
 
-// slowTime returns how much of the time passed to excuse, so that the limit hang is reached later by allowance. A raised
-// limit would instead end the process if the disk became fast again during a long operation.
+// slowTime returns how much of passed to exempt, so that an operation reaches the limit hang only after hang+allowance. With a
+// hang of 10 s and an allowance of 30 s, three quarters of the time is exempt, and the limit is reached after 40 s.
+//
+// Simply raising the limit would not work: if the disk became fast again during a long operation, the limit would drop and end
+// the process.
 func slowTime(passed, hang, allowance time.Duration) time.Duration {
 	return time.Duration(float64(passed) * float64(allowance) / float64(hang+allowance))
 }
@@ -78,11 +86,12 @@ type health int
 // The assessments, from best to worst.
 const (
 	healthy health = iota
-	stalled        // disconnect the replica, so that the others elect a leader
+	stalled        // disconnect the replica, so that the other replicas elect a leader
 	hung           // end the process
 )
 
-// assessHealth returns the worst health among ops. The limit stall applies to the total time, and hang to the counted time.
+// assessHealth returns the worst health among ops. The limit stall applies to an operation's total time, and hang to the time
+// that is not exempt.
 func assessHealth(ops []*raftstore.Operation, stall, hang time.Duration) health {
 	worst := healthy
 	for _, o := range ops {

@@ -14,16 +14,16 @@ import (
 //	last chunk only: total keys 8, total bytes 8
 //	checksum 8
 //
-// chain is a hash of the checksums of all earlier chunks, so a chunk is valid only after its original predecessors.
-// Keys are in ascending order and omit the group's number; see layout.go.
+// chain is a hash of the checksums of all earlier chunks, so a chunk is valid only after the chunks that preceded it in the
+// export. Keys are in ascending order and omit the group's number; see layout.go.
 const (
 	chunkHeaderLen = 1 + 16 + 8 + 1 + 8 + 4
 	chunkBytes     = 1 << 20 // target size of a chunk
 	chunkLast      = 1 << 0
 )
 
-// Header describes an Export, and is all that an Import needs before the first chunk. It contains no secrets and no
-// references to the sender's files.
+// Header describes an Export, and is all that an Import needs before the first chunk. A Header contains no secrets and does not
+// refer to the sender's files.
 type Header struct {
 	Version uint32
 	ID      [16]byte // random, so that chunks of different exports are never mixed
@@ -60,12 +60,12 @@ func (h Header) validate() error {
 	return nil
 }
 
-// exportPosition is the position at which a chunk starts.
+// exportPosition is the position in an export at which a chunk starts.
 type exportPosition struct {
 	number uint64
 	chain  uint64
-	keys   uint64 // number of earlier keys
-	bytes  uint64 // size of the earlier keys and values
+	keys   uint64 // number of keys in earlier chunks
+	bytes  uint64 // size of the keys and values in earlier chunks
 	key    []byte // the chunk's first key when exporting; the previous key when importing
 }
 
@@ -107,7 +107,7 @@ func (c *chunkWriter) add(key, value []byte) {
 	c.bytes += uint64(len(key) + len(value))
 }
 
-// finish seals the chunk and returns it with its checksum.
+// finish completes the chunk that starts at p, and returns the encoded chunk and its checksum.
 func (c *chunkWriter) finish(p exportPosition, last bool) (chunk []byte, sum uint64) {
 	binary.BigEndian.PutUint32(c.b[chunkHeaderLen-4:], c.count)
 	if last {
@@ -165,10 +165,10 @@ func (c *chunkReader) next() (key, value []byte, ok bool) {
 	return key, value, c.r.err == nil
 }
 
-// verify checks the whole chunk before any of it is used: the keys ascend, no bytes are left over, and a last chunk has
-// the right totals. It returns the position after the chunk.
+// verify checks the whole chunk before any key is used: the keys must ascend, no bytes may be left over, and the last chunk of an
+// export must have the right totals. It returns the position after the chunk.
 func (c chunkReader) verify(p exportPosition) (exportPosition, error) {
-	// The receiver is a copy, so the caller can read the chunk again from its start.
+	// c is passed by value, so the caller's chunkReader stays at the start of the chunk.
 	var count uint64
 	prev := p.key
 	for key, _, ok := c.next(); ok; key, _, ok = c.next() {
@@ -201,7 +201,7 @@ type ChunkVerifier struct {
 	pos    exportPosition
 }
 
-// Verify checks the next chunk, and reports whether it is the last. The error wraps ErrChunk.
+// Verify checks the next chunk, and reports whether the chunk is the last of the export. Any error wraps ErrChunk.
 func (v *ChunkVerifier) Verify(chunk []byte) (last bool, err error) {
 	c, err := openChunk(chunk, v.Header, v.pos)
 	if err != nil {
@@ -211,7 +211,7 @@ func (v *ChunkVerifier) Verify(chunk []byte) (last bool, err error) {
 	return c.last && err == nil, err
 }
 
-// isExported reports whether key, without the group's number, is one that an export can contain.
+// isExported reports whether an export can contain key, which is given without the group's number.
 func isExported(key []byte) bool {
 	if len(key) == 0 {
 		return false
@@ -221,7 +221,7 @@ func isExported(key []byte) bool {
 	case stateUser:
 		return true
 	case stateSummary:
-		return n >= summaryKeyLen // a supplement has a longer key
+		return n >= summaryKeyLen // a supplement (see references.go) has a longer key
 	case statePayload:
 		return n == payloadKeyLen
 	}

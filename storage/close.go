@@ -6,17 +6,17 @@ import (
 	"time"
 )
 
-// Close flushes the state so that the next start replays little, updates the watermarks, and closes all files. Every
-// Iter, Export and Import must be closed first. Later calls on the Store return ErrClosed.
+// Close flushes the state so that the next start replays few entries, updates the watermarks, and closes all files. Every Iter,
+// Export and Import must be closed first. Later calls on the Store return ErrClosed.
 //
-// Close waits for calls in progress and for the flush, but not for a full or failed disk. In that case it leaves the
-// files as a crash would and returns an error, and the directory stays locked until the process exits. Repeated calls
-// return the same result.
+// Close waits for calls in progress and for the flush, but not for a full or failed disk. In that case Close returns an error and
+// leaves the files as a crash would, and the directory stays locked until the process exits. Repeated calls return the same
+// result.
 func (s *Store) Close() error {
 	s.closeOnce.Do(func() {
 		s.closing.Store(true)
 		done := make(chan error, 1)
-		// After a failure, shutdown would wait forever for the call that is blocked in fatal.
+		// Skip shutdown after a failure, because shutdown would wait forever for the call that is blocked in Store.fatal.
 		if s.Err() == nil {
 			go func() { done <- s.shutdown() }()
 		}
@@ -30,7 +30,8 @@ func (s *Store) Close() error {
 				s.closeErr = fmt.Errorf("storage was not closed cleanly: %w", s.Err())
 				return
 			case <-tick.C:
-				// shutdown may be waiting for the blocked writer, or may be that writer.
+				// A writer is waiting for disk space. Stop waiting, because shutdown may be blocked behind that writer, or may be
+				// the writer.
 				if s.space.hasWaiters() {
 					s.closeErr = errors.New("storage was not closed cleanly: disk is full")
 					return
@@ -42,7 +43,7 @@ func (s *Store) Close() error {
 }
 
 func (s *Store) shutdown() error {
-	s.gate.Lock() // wait for calls in progress; later ones see closing
+	s.gate.Lock() // waits for calls in progress; later calls fail because s.closing is set
 	defer s.gate.Unlock()
 	s.metrics.unregister(s.cfg.Registerer)
 	s.cancel()
@@ -52,7 +53,8 @@ func (s *Store) shutdown() error {
 	for _, l := range s.openLogs() {
 		err = errors.Join(err, l.close())
 	}
-	// The durable state can be read only before the database is closed, but it may extend its manifest until then.
+	// The watermarks are updated in two steps. The durable applied indexes can be read only while the database is open, but the
+	// length of the manifest is final only once the database is closed.
 	err = errors.Join(err, s.votes.mirror(), s.updateWatermarks())
 	err = errors.Join(err, s.closeDatabase())
 	err = errors.Join(err, s.updateManifestWatermark(), s.watermarks.close(), s.votes.close())

@@ -11,58 +11,64 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// The collector frees the disk space of payloads that are no longer live. It runs in the background, in rounds.
+// The collector frees the disk space of dead payloads, which are payloads that no key refers to anymore. It runs in the
+// background, one round per Config.CollectInterval.
 //
-// It divides the entries that have left the log into extents: one for each retired segment, and others of similar size
-// for the payloads in the state database. Checking an extent finds its live payloads (see references.go), and deletes
-// the summaries and moved payloads that are dead. Then:
+// The collector divides the entries that have left the log into extents: one for each retired segment, and extents of similar
+// size for the payloads in the state database. To check an extent, the collector finds the live payloads (see references.go), and
+// deletes the dead summaries and payloads from the state database. Then:
 //
 //   - A segment without live payloads is deleted. That is the common case, and copies nothing.
-//   - A segment that stays sparse has its live payloads moved into the state database, and is deleted too. So one stuck
-//     message pins itself and not a segment. No payload is moved twice.
-//   - Any other extent is checked again when enough of its references have been deleted. The collector counts them by
-//     reading the deleted ranges in a snapshot from its previous round. These counts only schedule the checks, and are
+//   - A segment that stays sparse (see isSparse) is deleted too, after its live payloads have been moved into the state database.
+//     So a stuck message does not keep a whole segment on disk. No payload is moved twice.
+//   - Any other extent is checked again when enough of its references have been deleted. The collector counts the deletions by
+//     reading the deleted key ranges in a Pebble snapshot from the previous round. The counts only schedule the checks, and are
 //     not stored. After a restart every extent is checked once.
 //
-// The state has no write-ahead log, so a crash can bring deleted references back and undo a move. A segment is therefore
-// deleted only after a flush. An open export needs the segments that existed at its start, so it delays the deletion.
+// For example, a retired segment of 32 MiB holds about 30,000 messages of 1 KiB, and consumers acknowledge all but 10. After 5
+// rounds, or 5 s by default, the collector copies these 10 KiB into the state database, flushes, and deletes the segment.
+//
+// The flush must come first because the state has no write-ahead log, so a crash can bring deleted references back and undo a
+// move. An open Export delays the deletion, because the export needs the segments that existed when it started.
 
 const (
-	// collectTime bounds the checks of one group in one round, so that the round's snapshot stays short-lived.
+	// collectTime limits how long one round checks the extents of one group, so that the round's snapshot stays short-lived.
 	collectTime = 250 * time.Millisecond
-	// sparseRounds is how many rounds a segment must stay sparse before it is moved. A consumer that works through a
-	// backlog empties it sooner.
+	// sparseRounds is how many rounds a segment must stay sparse before its payloads are moved. A consumer that is working
+	// through a backlog empties the segment sooner, which saves the move.
 	sparseRounds = 5
-	// maxDeletedRanges bounds the ranges that wait to be counted. Beyond it, every extent is checked again.
+	// maxDeletedRanges limits State.deletedRanges, the ranges that the collector has yet to count. When the limit is reached,
+	// every extent is checked again.
 	maxDeletedRanges = 1 << 16
-	// minRangeDeletion is the number of consecutive keys that justifies a range deletion, which slows down reads.
+	// minRangeDeletion is the least number of consecutive keys for which a range deletion is used. Range deletions slow down
+	// reads.
 	minRangeDeletion = 32
 )
 
-// extent is a range of entries with live payloads.
+// extent is a range of entries that the collector checks as a unit, and that had live payloads at the last check.
 type extent struct {
 	first, last uint64
 	segment     uint64 // the number of the segment that holds the payloads; 0 for the state database
-	size        int64  // of the segment
-	live        int64  // weight of the references at the last check
-	liveSize    int64  // weight of their payloads, each counted once
-	deleted     int64  // weight of the references that have been deleted since
-	sparseFor   int    // rounds
+	size        int64  // size of the segment in bytes
+	live        int64  // total Pointer.weight of the references at the last check
+	liveSize    int64  // like live, but a payload with several references counts once
+	deleted     int64  // weight of the references deleted since the last check
+	sparseFor   int    // number of rounds in which the segment was sparse
 }
 
-// remaining returns the size of the live payloads. Between checks it is an estimate.
-// It assumes that the payloads shrink in proportion to the references.
+// remaining returns the size of the live payloads in bytes. Between checks the result is an estimate, which assumes that the
+// payloads shrink in proportion to the references.
 func (e *extent) remaining() int64 {
 	return int64(float64(e.live-e.deleted) / float64(max(e.live, 1)) * float64(e.liveSize))
 }
 
-// collector is the collector's state for one group. State.collectMu guards it.
+// collector holds the progress of collection for one group. State.collectMu guards it.
 type collector struct {
 	st       *State
 	next     uint64          // the first entry that has not been checked
-	extents  []extent        // before next, in order
+	extents  []extent        // the extents before next, in index order
 	obsolete map[uint64]bool // numbers of the segments to delete after the next flush
-	moved    int64           // size of the payloads that are stored twice until then
+	moved    int64           // bytes of moved payloads, which are stored twice until the obsolete segments are deleted
 }
 
 // collectLoop runs the collector until the Store stops.
@@ -74,14 +80,16 @@ func (s *Store) collectLoop() {
 	}
 }
 
-// collect runs one round. It closes the previous round's snapshot, and returns a new one if it is needed.
+// collect runs one round. It closes before, the previous round's snapshot, and returns the snapshot for the next round, or nil if
+// the next round needs none.
 func (s *Store) collect(before *pebble.Snapshot) (now *pebble.Snapshot) {
-	// The order matters. Every reference in an extent must be in the snapshot, and every deletion that the snapshot
-	// reflects must be counted in this round.
+	// The order of these steps matters. The limits are read before the snapshot is taken, so that the snapshot contains every
+	// reference of an extent. The deletions are counted afterwards, so that this round counts every deletion that the snapshot
+	// reflects.
 	states := s.openStates()
 	limits, copied := make([]uint64, len(states)), make([]numberRange, len(states))
 	for i, st := range states {
-		// Both are read before the snapshot: the last entry to check, and the entries that have gained references.
+		// Read the last entry to check, and the entries that have gained references.
 		limits[i] = st.retiredThrough()
 		copied[i] = st.takeCopied()
 	}
@@ -98,7 +106,7 @@ func (s *Store) collect(before *pebble.Snapshot) (now *pebble.Snapshot) {
 	var hasExtents, hasObsolete bool
 	for i, st := range states {
 		deadline := time.Now().Add(collectTime)
-		// The lock is released between checks, so that an import or a Reseed waits for at most one check.
+		// collectMu is released between checks, so that an import or a Reseed waits for at most one check.
 		for more := true; more && s.ctx.Err() == nil && time.Now().Before(deadline); {
 			st.withCollector(func(c *collector) { more = c.checkDue() || c.checkNext(limits[i]) })
 		}
@@ -115,7 +123,7 @@ func (s *Store) collect(before *pebble.Snapshot) (now *pebble.Snapshot) {
 		}
 	}
 	if !hasExtents {
-		// The next round has no extent to charge deletions to, and a snapshot would keep deleted keys on disk.
+		// The next round has no extent to count deletions for, and an open snapshot would keep deleted keys on disk.
 		s.fail("cannot close snapshot", now.Close())
 		return nil
 	}
@@ -128,10 +136,11 @@ func (st *State) withCollector(f func(*collector)) {
 	f(&st.collector)
 }
 
-// retiredThrough returns the index up to which the entries are applied, and are not needed as entries anymore. It
-// returns 0 for a damaged log.
+// retiredThrough returns the highest index that the collector may check. The entries up to that index are applied, and are no
+// longer needed as log entries. The result is 0 for a damaged log.
 //
-// A state that an operator has moved away has applied nothing, so the segments that it needs are left alone.
+// If an operator has moved the state directory away, the new state has applied nothing, so the collector keeps the segments that
+// the state needs.
 func (st *State) retiredThrough() uint64 {
 	restored, _ := st.Restored()
 	limit := st.Applied()
@@ -141,7 +150,8 @@ func (st *State) retiredThrough() uint64 {
 	if l.damage != nil {
 		return 0
 	}
-	// A segment is collected as a whole, so stop before the first one that has an entry in the log or an unapplied one.
+	// A segment is collected as a whole, so stop before the first segment with an entry that is still in the log or is not
+	// applied.
 	if i := slices.IndexFunc(l.list.segments, func(g *segment) bool { return !g.retired() || g.last > limit }); i >= 0 {
 		limit = min(limit, l.list.segments[i].first-1)
 	}
@@ -149,29 +159,29 @@ func (st *State) retiredThrough() uint64 {
 	return max(limit, restored.Index)
 }
 
-// countDeletions charges the references that were deleted since the previous round to their extents, and counts a round
-// for the sparse ones.
+// countDeletions adds the references that were deleted since the previous round to extent.deleted, and increments
+// extent.sparseFor for each sparse segment. before is the previous round's snapshot.
 func (c *collector) countDeletions(before *pebble.Snapshot) {
 	ranges := c.st.takeDeletedRanges()
 	if len(c.extents) == 0 {
 		return
 	}
 	if len(ranges) >= maxDeletedRanges {
-		// Commit may have dropped ranges, so the counts would be too low. Start over, as after a restart.
+		// Batch.Commit may not have recorded every range, so the counts would be too low. Start over, as after a restart.
 		c.next = 0
 		c.extents = nil
 		return
 	}
 	for _, r := range ranges {
 		i := 0
-		// The deleted references are still visible in the previous snapshot. Their pointers ascend within a range, so
-		// the extent of the previous reference usually matches, and none matches once the last extent is passed.
+		// The deleted references are still visible in the previous snapshot. Pointers ascend within a range, so a reference
+		// usually belongs to the same extent as the previous reference, and the scan can stop after the last extent.
 		c.st.scan(before, r.Start, r.End, func(_, value []byte) (bool, error) {
 			p, _, err := CutPointer(value)
 			if e := &c.extents[i]; p.Index < e.first || p.Index > e.last {
 				i, _ = slices.BinarySearchFunc(c.extents, p.Index, func(e extent, i uint64) int { return cmp.Compare(e.last, i) })
 			}
-			// The search can also end at an extent that starts after the entry.
+			// The entry may be in no extent. The search then returns the following extent, if any.
 			if i < len(c.extents) && p.Index >= c.extents[i].first {
 				c.extents[i].deleted += p.weight()
 			}
@@ -185,8 +195,8 @@ func (c *collector) countDeletions(before *pebble.Snapshot) {
 	}
 }
 
-// recheck makes the extents that overlap a range of entries due. References that were copied since the previous round are
-// not in its snapshot, so their deletions may not have been counted.
+// recheck makes the extents that overlap a range of entries due for a check. References that were copied since the previous round
+// are not in that round's snapshot, so countDeletions may have missed their deletion.
 func (c *collector) recheck(entries numberRange) {
 	for i := range c.extents {
 		if e := &c.extents[i]; e.first <= entries.last && e.last >= entries.first {
@@ -195,7 +205,8 @@ func (c *collector) recheck(entries numberRange) {
 	}
 }
 
-// isSparse reports whether a segment is worth moving: at most half of it is live, or seven eighths if space is low.
+// isSparse reports whether e is a segment whose payloads are worth moving: at most half of the segment is live, or at most seven
+// eighths if disk space is low.
 func (c *collector) isSparse(e *extent) bool {
 	limit := e.size / 2
 	if c.spaceIsLow() {
@@ -206,9 +217,10 @@ func (c *collector) isSparse(e *extent) bool {
 
 func (c *collector) spaceIsLow() bool { return c.st.s.Space().Level >= SpaceLow }
 
-// shouldMove reports whether to move a segment now. A move takes space before it frees any, and a flush that does not
-// fit would also block the deletion of dead segments. So the collector moves about one segment's worth between flushes,
-// and only if that fits twice. It moves nothing while a payload is damaged, because it might read that one.
+// shouldMove reports whether to move the payloads of a segment now. A move uses disk space before it frees any, and a flush that
+// does not fit on the disk would also block the deletion of dead segments. So the collector moves at most about
+// Config.SegmentBytes between flushes, and only if the free space is at least twice the moved bytes. Nothing is moved while the
+// log reports damage, because the move might read the damaged payload.
 func (c *collector) shouldMove(e *extent) bool {
 	// Give the consumers time to empty the segment, which is cheaper than a move. If space is low, one round is enough.
 	tooEarly := e.sparseFor == 0 || (e.sparseFor < sparseRounds && !c.spaceIsLow())
@@ -221,13 +233,14 @@ func (c *collector) shouldMove(e *extent) bool {
 	return fits && c.moved < c.st.s.cfg.SegmentBytes
 }
 
-// checkDue checks one extent that has lost enough references, and reports whether there was one. It prefers those that
-// have lost all, because they free space without using any.
+// checkDue checks one extent that has lost enough references, and reports whether there was such an extent. Extents that have
+// lost all their references come first, because they free disk space without using any.
 func (c *collector) checkDue() bool {
 	i := slices.IndexFunc(c.extents, func(e extent) bool { return e.deleted >= e.live })
 	if i < 0 {
 		i = slices.IndexFunc(c.extents, func(e extent) bool {
-			// The state database frees payloads one by one, so a check pays off early. A segment is freed only whole.
+			// The state database frees payloads individually, so a check pays off once a quarter of the references are gone. A
+			// segment is freed only as a whole.
 			worthSweeping := e.segment == 0 && e.deleted > e.live/4
 			return worthSweeping || c.shouldMove(&e)
 		})
@@ -238,7 +251,8 @@ func (c *collector) checkDue() bool {
 	return i >= 0
 }
 
-// checkNext checks the first extent that has never been checked, and reports whether there was one up to limit.
+// checkNext checks the first extent that has never been checked. It returns false if there is no such extent up to the index
+// limit.
 func (c *collector) checkNext(limit uint64) bool {
 	first := max(c.next, 1)
 	limit = min(limit, c.st.Applied()) // Reseed may have emptied the state during this round
@@ -250,7 +264,8 @@ func (c *collector) checkNext(limit uint64) bool {
 	l := c.st.log
 	l.mu.RLock()
 	if restored, _ := c.st.Restored(); first <= restored.Index {
-		// These payloads came with a snapshot. They are in the state database even if a segment has the same indexes.
+		// These payloads were imported with a Raft snapshot, so they are in the state database even if a segment has the same
+		// indexes.
 		e.last = restored.Index
 	} else if i := l.list.search(first); i < len(l.list.segments) {
 		if g := l.list.segments[i]; g.first <= first {
@@ -273,8 +288,8 @@ func (c *collector) checkNext(limit uint64) bool {
 	return true
 }
 
-// check measures an extent, deletes what is dead, and moves a sparse segment. It reports whether any payload is live.
-// If shorten is set, it ends the extent after about a segment's worth of payloads.
+// check measures an extent, deletes the dead summaries and payloads, and moves the payloads of a sparse segment. It reports
+// whether any payload is live. If limitSize is set, check shortens the extent to about Config.SegmentBytes of payloads.
 func (c *collector) check(e *extent, limitSize bool) (live bool) {
 	st := c.st
 	b := st.s.stateDB.NewBatch()
@@ -301,7 +316,8 @@ func (c *collector) check(e *extent, limitSize bool) (live bool) {
 		st.s.deleted.add(payloadKey(st.group, e.first, 0), payloadKey(st.group, e.last+1, 0))
 	}
 	if e.segment != 0 && (e.live == 0 || c.shouldMove(e)) {
-		// move copies nothing from a dead segment. From here on the extent describes the state database.
+		// move copies nothing if the segment has no live payloads. From here on the extent describes payloads in the state
+		// database.
 		c.move(e)
 		c.markObsolete(e.segment)
 		c.moved += e.liveSize
@@ -311,7 +327,7 @@ func (c *collector) check(e *extent, limitSize bool) (live bool) {
 	return e.live > 0
 }
 
-// sweep deletes the summaries and the moved payloads of a window that are not live.
+// sweep deletes a window's dead summaries and dead payloads from the state database.
 func (c *collector) sweep(w *window, summaries, payloads *keyDeleter) {
 	st := c.st
 	if w.intact {
@@ -324,8 +340,8 @@ func (c *collector) sweep(w *window, summaries, payloads *keyDeleter) {
 		index := binary.BigEndian.Uint64(key[prefixLen:])
 		_, live := slices.BinarySearchFunc(w.live, index, func(p Pointer, i uint64) int { return cmp.Compare(p.Index, i) })
 		summaries.visit(key, live)
-		// A supplement is dead once its series has no references, even if other series keep the entry live. A range
-		// deletion could cover a supplement that has been written since, so this one is deleted by its key.
+		// A supplement is dead once its series has no references, even if other series keep the entry live. Delete the supplement
+		// by key, because a range deletion could also cover a supplement that was written after the window was read.
 		isSupplement := len(key) > summaryKeyLen+8
 		if live && isSupplement && w.emptySeries[string(key[summaryKeyLen+8:])] {
 			st.s.fail("cannot build batch", summaries.b.Delete(key, nil))
@@ -345,7 +361,7 @@ func (c *collector) move(e *extent) {
 		w := st.readCurrentWindow(first, e.last)
 		b := st.s.stateDB.NewBatch()
 		for i, payload := range st.readPayloads(st.s.stateDB, w.live) {
-			// A nil payload has lost its last reference meanwhile, and an empty one is read without storage.
+			// A nil payload has lost its last reference since the window was read. An empty payload need not be stored.
 			if p := w.live[i]; len(payload) > 0 {
 				st.s.fail("cannot build batch", b.Set(payloadKey(st.group, p.Index, p.Offset), payload, nil))
 			}
@@ -370,16 +386,16 @@ func (c *collector) findReplaced() {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
 	for _, g := range l.list.segments[:l.list.search(restored.Index+1)] {
-		// An entry that is still in the log needs its segment, and the files of a damaged log are never changed.
+		// Keep the segment if it has an entry that is still in the log. The files of a damaged log are never changed.
 		if g.retired() && l.damage == nil {
 			c.markObsolete(g.number)
 		}
 	}
 }
 
-// deleteObsolete deletes the segments that the flushed state does not need.
+// deleteObsolete deletes the segments in c.obsolete. The caller must have flushed the state.
 func (c *collector) deleteObsolete() {
-	// An open export may still read these segments. They stay marked for a later round.
+	// An open export may still read the segments, so they then stay in c.obsolete until a later round.
 	if st := c.st; len(c.obsolete) > 0 && !st.s.isExporting(st) {
 		disk.Point(st.s.cfg.FS, "collect.flushed")
 		st.log.deleteSegments(func(g *segment) bool { return c.obsolete[g.number] })
@@ -396,28 +412,29 @@ func (st *State) commitLocal(b *pebble.Batch) {
 	st.s.fail("cannot commit batch", b.Close())
 }
 
-// keyDeleter deletes the dead ones among consecutive keys. It uses a range deletion for a long run of them.
+// keyDeleter visits consecutive keys and deletes the dead keys. A run of at least minRangeDeletion dead keys becomes a single
+// range deletion.
 type keyDeleter struct {
 	s     *Store
 	b     *pebble.Batch
-	run   [][]byte // the start of the current run, and its last key
+	run   [][]byte // the current run of dead keys; of a long run, only the first keys and the last
 	total int
 }
 
-// visit must be called for every key in order, unless flush is called in between.
+// visit records whether a key is live. The caller must visit every key in order, or call flush before skipping keys.
 func (d *keyDeleter) visit(key []byte, live bool) {
 	if live {
 		d.flush()
 		return
 	}
-	// Once the run is long enough for a range deletion, only its ends matter, so each key replaces the last one.
+	// Once the run is long enough for a range deletion, only the first and last keys matter, so each new key replaces the last.
 	d.run = append(d.run[:min(len(d.run), minRangeDeletion-1)], slices.Clone(key))
 	d.total++
 }
 
 func (d *keyDeleter) flush() {
 	if len(d.run) == minRangeDeletion {
-		// The end is exclusive. Appending a zero byte gives the key that directly follows the last one.
+		// The end of a range is exclusive. Appending a zero byte gives the direct successor of the last key.
 		d.s.fail("cannot build batch", d.b.DeleteRange(d.run[0], append(d.run[len(d.run)-1], 0), nil))
 	} else {
 		for _, key := range d.run {

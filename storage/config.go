@@ -13,7 +13,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 )
 
-// FS is an opaque handle to a file system, from Disk or from package storagetest. All of a Store's I/O goes through it.
+// FS is an opaque handle to a file system, from Disk or from package storagetest. A Store does all its I/O through Config.FS.
 type FS = disk.FS
 
 // Config configures a Store. Dir, Cluster, Node and Fatal are required.
@@ -23,11 +23,11 @@ type Config struct {
 	Cluster string // cluster ID; recorded when the directory is created, and verified afterwards
 	Node    string // node name; recorded and verified like Cluster
 
-	// Restore opens the directory to fill it from a backup; see restore.go. It must be empty, or hold an incomplete
-	// restore, which is discarded.
+	// Restore opens the directory in order to restore a backup; see restore.go. The directory must be empty, or hold an
+	// incomplete restore, which is discarded.
 	Restore bool
-	// DryRun keeps all changes in memory, so that they end with the Store. The directory is still locked. Nothing is
-	// compacted or collected, so it suits only a small amount of writing.
+	// DryRun keeps all changes in memory, and discards them when the Store is closed. The directory is still locked. Compactions
+	// and the collector do not run, so a dry run should write little.
 	DryRun bool
 
 	// FeatureLevel is the highest feature level that the Store accepts. Only tests set it; default: FeatureLevel.
@@ -36,9 +36,9 @@ type Config struct {
 	Logger     *slog.Logger          // default: discard
 	Registerer prometheus.Registerer // default: no metrics
 
-	// Fatal terminates the process after a failed write or on corrupt data. It should flush the logger and exit. It is
-	// called with Pebble's locks held, so it must not call the Store. If it returns, the calling goroutine blocks
-	// forever, because the failed write would otherwise count as successful.
+	// Fatal terminates the process after a failed write or on corrupt data. The function should flush the logger and exit, and
+	// must not call the Store, because Pebble's locks may be held. If Fatal returns, the calling goroutine blocks forever,
+	// because the failed write would otherwise count as successful.
 	Fatal func(msg string, err error)
 
 	SegmentBytes int64 // size at which a log starts a new segment; default 32 MiB
@@ -49,7 +49,7 @@ type Config struct {
 	// OpenFiles is the approximate limit on open files. The default is 1024, and the effective minimum is 168.
 	OpenFiles int
 
-	// On a small volume Open lowers these defaults and the sizes of segments and memtables; see fitVolume.
+	// On a small volume, Open lowers the following defaults and the sizes of segments and memtables; see fitVolume.
 	Reserve   int64 // size of the reserve file, which is deleted when the disk fills; default 64 MiB, negative for none
 	WarnSpace int64 // free bytes below which the level is SpaceWarn; default twice LowSpace
 	LowSpace  int64 // free bytes below which the level is SpaceLow; default 1 GiB
@@ -58,8 +58,10 @@ type Config struct {
 	SpaceInterval     time.Duration // how often free space is polled; default 1 s
 	WatermarkInterval time.Duration // how often the watermarks are updated; default 100 ms
 	CollectInterval   time.Duration // how often the space of dead payloads is freed; default SpaceInterval
-	SlowDisk          time.Duration // syncs that take longer are logged, and hung operations after at least 2 s; default 500 ms
-	ExportIdle        time.Duration // an unused Export is closed after this time; default 1 min
+	// SlowDisk is the duration above which a completed sync is logged. An operation that is still blocked is logged after
+	// SlowDisk or 2 s, whichever is longer. The default is 500 ms.
+	SlowDisk   time.Duration
+	ExportIdle time.Duration // an unused Export is closed after this time; default 1 min
 
 	ScrubInterval time.Duration // how often all data is verified, starting at Open. Zero disables scrubbing.
 	ScrubRate     int64         // maximum bytes per second that scrubs and Export.Hash read; default 64 MiB
@@ -67,12 +69,15 @@ type Config struct {
 
 const defaultFullSpace = 256 << 20
 
-// fitVolume limits whatever takes a fixed amount of disk space to a share of the volume. It keeps the thresholds that
-// are set, and keeps the others in order with them. From 16 GiB on it yields the plain defaults.
+// fitVolume limits each setting that takes a fixed amount of disk space to a share of the volume's size in bytes. Thresholds that
+// the caller has set are kept, and the default thresholds are adjusted so that the levels stay in order.
+//
+// For example, a volume of 1 GiB gets segments of 2 MiB, memtables of 8 MiB, a FullSpace of 128 MiB and a LowSpace of 256 MiB. A
+// volume of 16 GiB or more gets the plain defaults.
 func (c Config) fitVolume(volume int64) Config {
 	d := c.withDefaults()
-	c.SegmentBytes = min(d.SegmentBytes, max(volume/512, 256<<10)) // each group can have two that are mostly dead
-	c.StateMemory = min(d.StateMemory, max(volume/128, 1<<20))     // each memtable is a table when flushed
+	c.SegmentBytes = min(d.SegmentBytes, max(volume/512, 256<<10)) // each group can have two mostly dead segments
+	c.StateMemory = min(d.StateMemory, max(volume/128, 1<<20))     // a flush turns each memtable into a table
 	c.Reserve = cmp.Or(c.Reserve, min(d.Reserve, volume/16))
 	c.FullSpace = cmp.Or(c.FullSpace, min(d.FullSpace, volume/8))
 	c.LowSpace = cmp.Or(c.LowSpace, max(min(d.LowSpace, volume/4), c.FullSpace))
@@ -90,7 +95,7 @@ func (c Config) volumeSize() int64 {
 	return math.MaxInt64
 }
 
-// volumeUsage returns the usage of the volume that holds or will hold c.Dir, if it is known.
+// volumeUsage returns the usage of the volume that holds or will hold c.Dir. ok is false if the usage is unknown.
 func (c Config) volumeUsage() (usage vfs.DiskUsage, ok bool) {
 	fs := disk.VFS(c.withDefaults().FS)
 	for dir := c.Dir; ; dir = fs.PathDir(dir) {

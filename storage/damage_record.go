@@ -12,32 +12,34 @@ import (
 // damageRecordTimeout bounds how long termination waits for the damage record, because the disk may be hung.
 const damageRecordTimeout = 5 * time.Second
 
-// damageRecord is written beside a damaged table or segment when corruption terminates the process, so that the next
-// process does not serve until it reads the same bytes. For the state database Open then fails, until the operator moves
-// the directory away. For a segment the group's log reports Damage until Reseed. The record is a line of JSON, and has
-// that effect even if it cannot be decoded.
+// damageRecord is a file that is written beside a damaged table or segment when corruption terminates the process. Without the
+// record, the restarted node would serve clients until it read the same bytes again.
+//
+// If the state database is damaged, the record makes Open fail until the operator moves the state directory away. If a segment is
+// damaged, the record makes Log.Damage report an error until Reseed. The record is a line of JSON, and takes effect even if it
+// cannot be decoded.
 type damageRecord struct {
 	Version int       `json:"version"`
-	File    string    `json:"file,omitempty"` // in the same directory; empty if unknown
+	File    string    `json:"file,omitempty"` // the damaged file, in the record's directory; empty if unknown
 	Error   string    `json:"error"`
 	Found   time.Time `json:"found"`
-	// IntactFrom is set if File is a retired segment, and is then the first index of the log. The segment list on disk
-	// may not show that truncation yet.
+	// IntactFrom is the first index of the log if File is a retired segment, and 0 otherwise. The segment list on disk may not
+	// yet show the truncation that retired the segment.
 	IntactFrom uint64 `json:"intactFrom,omitempty"`
 }
 
 // segmentError returns the error for damage in the segment g.
 func (l *Log) segmentError(g segment, cause error) *CorruptError {
 	c := &CorruptError{Path: l.segmentPath(g.number), Remedy: remedySegment, Err: cause}
-	// g is a copy and may have retired since. Damage in a retired segment affects only payloads, not the log.
+	// g is a copy, and the segment may have been retired since. Damage in a retired segment affects only payloads, not the log.
 	if now, _ := l.segmentOf(g.first); now.number == g.number && now.retired() {
 		c.intactFrom = max(l.First(), now.last+1)
 	}
 	return c
 }
 
-// loadDamageRecord reads the log's damage record. If only payloads are damaged, it sets payloadDamage and returns the
-// index from which the log is intact. Otherwise it returns the damaged file and an error.
+// loadDamageRecord reads the log's damage record. If only payloads are damaged, it sets l.payloadDamage and returns the index
+// from which the log is intact. Otherwise the results are the damaged file's path and an error.
 func (l *Log) loadDamageRecord() (intactFrom uint64, path string, err error) {
 	path, intactFrom, err = l.s.readDamageRecord(l.path(disk.Damaged))
 	if intactFrom == 0 {
@@ -48,17 +50,18 @@ func (l *Log) loadDamageRecord() (intactFrom uint64, path string, err error) {
 	return intactFrom, "", nil
 }
 
-// recordDamage writes a damageRecord if the damage is in the state database or in a log. It bypasses the guard, which
-// would wait for disk space.
+// recordDamage writes a damageRecord if the damage is in the state database or in a log. The write bypasses the guard, because
+// the guard would wait for disk space.
 func (s *Store) recordDamage(c *CorruptError) {
 	dir, file := s.fs.PathDir(c.Path), s.fs.PathBase(c.Path)
 	name := disk.Damaged
 	switch group, _, ok := parseGroupFile(file); {
 	case c.Path == s.path(disk.StateDir):
-		// The damaged file is unknown. The record goes inside the directory, so it moves away with the database.
+		// The damaged file is unknown. Write the record inside the state directory, so that the operator moves both away
+		// together.
 		dir, file = c.Path, ""
 	case ok && dir == s.path(disk.LogDir):
-		// All groups share the log directory, and the record must affect only this one.
+		// All groups share the log directory, so name the record after the affected group.
 		name = groupFile(group, disk.Damaged)
 	case dir != s.path(disk.StateDir):
 		return // Open verifies all other files anyway
@@ -96,8 +99,8 @@ func (s *Store) checkDamageRecord() error {
 	return &CorruptError{Path: damaged, Remedy: remedyState, Err: cause}
 }
 
-// readDamageRecord returns the damaged file or directory that the record at path names, its IntactFrom, and
-// the cause.
+// readDamageRecord reads the damageRecord at path. It returns the damaged file or directory, damageRecord.IntactFrom, and the
+// cause of the damage.
 func (s *Store) readDamageRecord(path string) (damaged string, intactFrom uint64, cause error) {
 	var r damageRecord
 	b, err := readFile(s.fs, path)

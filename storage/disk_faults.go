@@ -36,7 +36,7 @@ var faulty = sync.OnceValue(func() FS {
 // Disk returns the real file system with fault injection. All callers share the same faults.
 func Disk() FS { return faulty() }
 
-// clockOffset is the injected error of Now, in nanoseconds.
+// clockOffset is the injected offset that Now adds to the real time, in nanoseconds.
 var clockOffset atomic.Int64
 
 // Now returns the wall clock time plus any injected offset.
@@ -82,7 +82,7 @@ func serveFaults(path string, fs *faultfs.FS, crash *crashPoints) error {
 	return nil
 }
 
-// runStartupFaults runs the commands in a file, if it exists.
+// runStartupFaults runs the fault commands in the file at path, if the file exists.
 func runStartupFaults(path string, c *faultfs.Controller) error {
 	text, err := os.ReadFile(path)
 	if os.IsNotExist(err) {
@@ -102,7 +102,7 @@ func runStartupFaults(path string, c *faultfs.Controller) error {
 // crashPoints kills the process with SIGKILL at named points.
 type crashPoints struct {
 	mu    sync.Mutex
-	armed map[string]int // number of times that each point is still skipped
+	armed map[string]int // how many more times each point may be passed before the crash
 }
 
 func (c *crashPoints) arm(point string, skip int) {

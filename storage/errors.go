@@ -9,19 +9,19 @@ import (
 )
 
 var (
-	// ErrNotFound is returned for a missing entry, key or record. It is not wrapped, so it can be compared with ==.
+	// ErrNotFound is returned for a missing entry, key or record. The error is not wrapped, so callers can compare with ==.
 	ErrNotFound = errors.New("not found")
 
 	// ErrClosed is returned by calls on a closed Store. Nothing was written.
 	ErrClosed = errors.New("storage is closed")
 
-	// ErrGap is returned by an Append that does not continue the log. Nothing was written.
+	// ErrGap is returned by Log.Append if the entries do not directly follow the log's last entry. Nothing was written.
 	ErrGap = errors.New("entries are not contiguous with the log")
 
-	// ErrAppliedBackwards is returned by a Commit below the applied index. Nothing was written.
+	// ErrAppliedBackwards is returned by Batch.Commit for an index below the applied index. Nothing was written.
 	ErrAppliedBackwards = errors.New("applied index would decrease")
 
-	// ErrTermBackwards is returned for a term below the stored one. Nothing was written.
+	// ErrTermBackwards is returned for a term below the stored term. Nothing was written.
 	ErrTermBackwards = errors.New("term would decrease")
 
 	// ErrLocked is returned if another process or Store has the data directory open.
@@ -33,11 +33,11 @@ var (
 	// ErrCorrupt is wrapped by every error that indicates damaged data. A *CorruptError in the chain names the file.
 	ErrCorrupt = errors.New("corrupt data")
 
-	// ErrExportGone is returned by an Export that was closed explicitly, for being idle, because the disk is full, or
-	// because the state was replaced. The transfer must restart with a new Export.
+	// ErrExportGone is returned by an Export that has been closed: by the caller, because the export was idle, because the disk
+	// is full, or because the state was replaced. The transfer must restart with a new Export.
 	ErrExportGone = errors.New("export is closed")
 
-	// ErrNoSpace is returned by an Import that would fill the disk. Unlike other writes, it does not wait for space.
+	// ErrNoSpace is returned by an Import that would fill the disk. Unlike other writes, an import does not wait for space.
 	ErrNoSpace = errors.New("not enough disk space")
 
 	// ErrChunk is returned for a chunk with a wrong checksum, number or contents. Earlier chunks remain valid, so the
@@ -80,8 +80,8 @@ func (e *CorruptError) Unwrap() []error {
 	return []error{ErrCorrupt, e.Err}
 }
 
-// DamagedError reports that a replica has lost entries that it acknowledged, payloads that its state refers to, or
-// votes that it cast. It rejoins as a new member after Log.Reseed. It wraps ErrCorrupt.
+// DamagedError reports that a replica has lost acknowledged entries, payloads that the state refers to, or votes. After
+// Log.Reseed, the replica rejoins its group as a new member. DamagedError wraps ErrCorrupt.
 type DamagedError struct {
 	Path  string // a segment, a segment list, the log directory or the votes file
 	Group uint32

@@ -13,13 +13,13 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 )
 
-// Export is a copy of a group's keys and live payloads at one applied index, read in checksummed chunks while commits
-// continue. It is closed automatically after Config.ExportIdle without use, or sooner if its space is needed or
+// Export is a copy of a group's keys and live payloads at one applied index. The caller reads the copy in checksummed chunks
+// while commits continue. The Store closes an Export that is unused for Config.ExportIdle, or sooner if disk space is needed or
 // the state is replaced.
 //
-// It reads from Pebble's eventually file-only snapshot, which after a flush only pins a set of tables. A plain snapshot
-// would keep deleted keys alive through compactions, and a checkpoint would leak a directory after a crash. The cost is
-// the space of the tables that are replaced during the export, and of the segments that become obsolete.
+// An Export reads from a pebble.EventuallyFileOnlySnapshot, which after a flush only pins a set of tables. A plain snapshot would
+// keep deleted keys alive through compactions, and a checkpoint would leak a directory after a crash. The cost is disk space:
+// tables that are replaced and segments that become obsolete stay on disk until the export is closed.
 type Export struct {
 	s      *Store
 	st     *State
@@ -33,7 +33,7 @@ type Export struct {
 	err      error
 }
 
-// Export starts an export of the state. It waits for a flush.
+// Export starts an export of the state, and waits for a flush. The caller must close the result.
 func (st *State) Export(ctx context.Context) (*Export, error) {
 	e, err := st.StartExport()
 	if err != nil {
@@ -45,9 +45,9 @@ func (st *State) Export(ctx context.Context) (*Export, error) {
 	return e, nil
 }
 
-// StartExport is Export without the flush, so it is quick enough to call between two commits. The caller should call
-// Flush soon afterwards; until then the export keeps deleted keys alive. It returns ErrExportGone while the state is
-// being replaced.
+// StartExport is like Export but does not flush, so it is quick enough to call between two commits. The caller should call Flush
+// soon afterwards, because until then the export keeps deleted keys alive. While the state is being replaced, the error is
+// ErrExportGone.
 func (st *State) StartExport() (*Export, error) {
 	leave, err := st.s.enter()
 	if err != nil {
@@ -67,7 +67,7 @@ func (e *Export) start() error {
 	lower, upper := stateSpan(group)
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	// Register before taking the snapshot. The collector then deletes only segments that the snapshot does not need.
+	// Register the export before taking the snapshot, so that the collector cannot delete a segment that the snapshot needs.
 	s.mu.Lock()
 	replacing := e.st.replacing
 	s.exports[e] = struct{}{}
@@ -84,7 +84,7 @@ func (e *Export) start() error {
 	return err
 }
 
-// endExports closes the state's exports, whose payloads are about to be discarded, and refuses new ones until resume is
+// endExports closes the state's exports, because their payloads are about to be discarded. StartExport then fails until resume is
 // called. The caller must not hold st.mu.
 func (st *State) endExports() (resume func()) {
 	set := func(replacing bool) {
@@ -101,7 +101,7 @@ func (st *State) endExports() (resume func()) {
 	return func() { set(false) }
 }
 
-// KeepAlive counts as a use of the export, so that it is not closed for being idle.
+// KeepAlive resets the export's idle time, so that the Store does not close the export after Config.ExportIdle.
 func (e *Export) KeepAlive() {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -111,11 +111,11 @@ func (e *Export) KeepAlive() {
 // Header returns the export's ID and index.
 func (e *Export) Header() Header { return e.header }
 
-// Chunk reads chunk n, counting from 0, and reports whether it is the last. A chunk has about 1 MiB, or more if one
+// Chunk reads chunk n, counting from 0, and reports whether the chunk is the last. A chunk has about 1 MiB, or more if a single
 // value is larger. The caller owns the result.
 //
-// n may be at most one more than the highest chunk read so far. Reading a chunk again returns the same bytes. After the
-// export is closed, the error is ErrExportGone.
+// n may be at most one more than the highest chunk read so far. Reading a chunk again returns the same bytes. After the export is
+// closed, the error is ErrExportGone.
 func (e *Export) Chunk(n uint64) (chunk []byte, last bool, err error) {
 	leave, err := e.s.enter()
 	if err != nil {
@@ -137,15 +137,15 @@ func (e *Export) Chunk(n uint64) (chunk []byte, last bool, err error) {
 	e.lastUsed = time.Now()
 	chunk, next, last := e.build(e.starts[n])
 	if n+1 == uint64(len(e.starts)) {
-		// This is the first read of the chunk, which reveals where the next one starts.
+		// This is the first read of the chunk, so record where the next chunk starts.
 		e.starts = append(e.starts, next)
 		e.ended = last
 	}
 	return chunk, last, nil
 }
 
-// build reads the chunk at p. The caller's keys and the summaries come first, as they are stored. The live payloads
-// follow, each once, wherever they are stored.
+// build reads the chunk that starts at p. An export begins with the caller's keys and the summaries, exactly as stored. Each live
+// payload follows once, whether it is stored in a segment or in the state database.
 func (e *Export) build(p exportPosition) (chunk []byte, next exportPosition, last bool) {
 	st := e.st
 	c := newChunk(e.header, p)
@@ -167,14 +167,14 @@ func (e *Export) build(p exportPosition) (chunk []byte, next exportPosition, las
 		st.scan(e.snap, start, stateKey(st.group, statePayload, nil), add)
 		start = payloadKey(st.group, 0, 0)
 	}
-	// Most payloads are in segments, so they are found through their references and not by a scan of their keys.
+	// Most payloads are in segments and have no key in the database, so find the payloads through their references.
 	for from := parsePayloadKey(start); rest == nil && from.Index <= e.header.Index; {
 		w := st.readWindow(e.snap, from.Index, e.header.Index)
 		// The previous chunk may have ended in the middle of an entry.
 		skip, _ := slices.BinarySearchFunc(w.live, from, comparePointers)
 		live := w.live[skip:]
 		for i, payload := range st.readPayloads(e.snap, live) {
-			// An empty payload is read without storage, so it is not sent.
+			// An empty payload need not be stored, so it is not sent.
 			if rest == nil && len(payload) > 0 {
 				_, _ = add(payloadKey(st.group, live[i].Index, live[i].Offset), payload)
 			}
@@ -197,7 +197,7 @@ func (e *Export) Close() error {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	e.s.mu.Lock()
-	delete(e.s.exports, e) // only now, because a concurrent Chunk needs the segments
+	delete(e.s.exports, e) // not before e.mu is held, because a concurrent Chunk needs the segments
 	e.s.mu.Unlock()
 	if e.err != nil {
 		return nil
@@ -212,8 +212,9 @@ func (e *Export) idle() time.Duration {
 	return time.Since(e.lastUsed)
 }
 
-// expireExports closes idle exports, and all exports while a write waits for space, to free the files that they pin. At
-// SpaceFull an export that is in use continues, because a backlog that fills every disk must still reach a replaced node.
+// expireExports closes exports to free the files that they pin: idle exports, and all exports while a write is waiting for disk
+// space. At SpaceFull the idle limit drops to a tenth, but an export that is in use continues, because a backlog that fills every
+// disk must still be copied to a replacement node.
 func (s *Store) expireExports() {
 	space := s.Space()
 	maxIdle := s.cfg.ExportIdle

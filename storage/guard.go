@@ -11,25 +11,25 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// guard wraps the file system of a Store. It retries operations when the disk is full, times syncs, and tracks how much
-// of each manifest has been synced.
+// guard wraps the file system of a Store. It retries operations when the disk is full, times syncs, and tracks how much of each
+// Pebble manifest has been synced.
 //
-// vfs.OnDiskFull is not enough. It retries only once, so with two writers competing for a little free space one of them
-// fails fatally. It also does not recognize quota errors.
+// Pebble's vfs.OnDiskFull is not enough, because it does not recognize quota errors and retries only once. When two writers
+// compete for a little free space, one writer would fail fatally.
 type guard struct {
 	vfs.FS
 	space  *spaceMonitor
 	synced func(path string, class disk.Class, took time.Duration)
 	failed func(path string, err error) // terminates the process
-	armed  atomic.Bool                  // Open has finished, so unrecoverable write errors are fatal
+	armed  atomic.Bool                  // set when Open has finished; unrecoverable write errors are then fatal
 	syncs  syncTimer
 
-	compactionFailed atomic.Bool // a compaction ran out of space, so the next one waits before it starts
+	compactionFailed atomic.Bool // a compaction ran out of space, so the next compaction waits in Create
 
 	mu           sync.Mutex
-	lastOpened   string                       // the file last opened for reading, which is blamed if Open fails
+	lastOpened   string                       // the file last opened for reading; reported as damaged if pebble.Open finds corruption
 	manifests    map[string]manifestWatermark // the manifest in use in each directory
-	nextManifest manifestWatermark            // synced, but not yet in use
+	nextManifest manifestWatermark            // a new manifest that is synced, but not yet in use
 }
 
 // manifestWatermark is the name and synced length of a manifest.
@@ -45,12 +45,12 @@ func newGuard(fs vfs.FS, sp *spaceMonitor, synced func(string, disk.Class, time.
 // Unwrap implements vfs.FS.
 func (g *guard) Unwrap() vfs.FS { return g.FS }
 
-// descriptorWait is how long an open Store waits for a free file descriptor before it ends the process. It is below
-// the time after which raft reports a blocked write as a hung disk.
+// descriptorWait is how long an open Store waits for a free file descriptor before terminating the process. The wait is shorter
+// than the time after which package raft reports a blocked write as a hung disk.
 const descriptorWait = 5 * time.Second
 
-// retry runs op until it no longer fails for lack of disk space or of file descriptors. The database would take
-// either error for a failed disk or for corruption.
+// retry repeats op while op fails for lack of disk space or of file descriptors. Pebble would treat either error as a failed disk
+// or as corruption.
 func (g *guard) retry(path string, op func() error) error {
 	var waited time.Duration
 	for {
@@ -70,8 +70,9 @@ func (g *guard) retry(path string, op func() error) error {
 	}
 }
 
-// check terminates the process if a write to a segment or a manifest failed. Pebble would stop too, but on
-// some paths by panicking with locks held and a message that does not mention the disk.
+// check terminates the process if err is from a failed write to a segment or a manifest, unless Open is still running. Otherwise
+// check returns err. Pebble would stop too, but on some paths by panicking with locks held, and with a message that does not
+// mention the disk.
 func (g *guard) check(path string, err error) error {
 	if err != nil && g.armed.Load() {
 		switch disk.ClassOf(path) {
@@ -88,7 +89,7 @@ const compactionCategory vfs.DiskWriteCategory = "pebble-compaction"
 func (g *guard) Create(name string, category vfs.DiskWriteCategory) (f vfs.File, err error) {
 	compaction := category == compactionCategory
 	if compaction && g.compactionFailed.Swap(false) {
-		// Pebble restarts a failed compaction at once, so it would spin without this wait; see shouldRetry.
+		// Pebble restarts a failed compaction immediately, and would spin without this wait; see shouldRetry.
 		g.space.wait(name)
 	}
 	err = g.retry(name, func() (err error) { f, err = g.FS.Create(name, category); return err })
@@ -168,22 +169,22 @@ func (g *guard) manifestSynced(path string, size int64) {
 	dir := g.PathDir(path)
 	m := manifestWatermark{name: g.PathBase(path), size: size}
 	if g.manifests[dir].name != m.name {
-		// Pebble syncs a new manifest before its marker names it. After a crash in between the old one is still in use,
-		// and a watermark for the new one would make that look like damage.
+		// This is a new manifest, which Pebble syncs before updating the marker file. After a crash between the two steps the old
+		// manifest is still in use, and a watermark for the new manifest would make that look like damage.
 		g.nextManifest = m
 		return
 	}
 	g.manifests[dir] = m
 }
 
-// manifestInstalled records that the marker in dir durably names the new manifest.
+// manifestInstalled records that the marker file in dir durably names g.nextManifest.
 func (g *guard) manifestInstalled(dir string) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.manifests[dir] = g.nextManifest
 }
 
-// manifestOf returns the watermark of the manifest that is in use in dir, if that was written through this guard.
+// manifestOf returns the watermark of the manifest that is in use in dir, or false if no manifest in dir was written through g.
 func (g *guard) manifestOf(dir string) (manifestWatermark, bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -203,10 +204,11 @@ type guardFile struct {
 	compaction bool // the file is the output of a compaction
 }
 
-// shouldRetry waits for space if err is ENOSPC, and reports whether to repeat the write.
+// shouldRetry waits for disk space if err is ENOSPC or EDQUOT, and reports whether to repeat the write.
 //
-// A compaction fails instead. If it waited, its partial output would keep the last free bytes from the writes that
-// delete messages, and it might never fit. Pebble removes the output and starts another compaction, which waits in Create.
+// A compaction fails instead of waiting. Its partial output would hold the last free bytes, which the writes that delete messages
+// need, and the complete output might never fit. Pebble removes the output and starts another compaction, which waits in
+// guard.Create.
 func (f *guardFile) shouldRetry(err error) bool {
 	if !isNoSpace(err) {
 		return false
@@ -243,13 +245,15 @@ func (f *guardFile) WriteAt(p []byte, off int64) (n int, err error) {
 	}
 }
 
-// Sync never retries, because a successful sync after a failed one guarantees nothing. After ENOSPC it waits for space
-// before it returns the error, so that a flush that restarts with a new file does not spin.
+// Sync never retries, because a successful sync after a failed sync guarantees nothing. A failed sync of a segment or a manifest
+// is fatal; see guard.check. For other files, Sync waits for disk space before returning ENOSPC, so that a flush that restarts
+// with a new file does not spin. The output of a compaction fails without the wait; see shouldRetry.
 func (f *guardFile) Sync() error { return f.sync(f.File.Sync) }
 
 func (f *guardFile) SyncData() error {
 	if f.class != disk.Segment && f.class != disk.Small {
-		// The sync of a large table says little about the time that a commit takes.
+		// Leave this sync out of Store.SyncTimes, because the sync of a large table says little about the time that a commit
+		// takes.
 		return f.sync(f.File.SyncData)
 	}
 	return f.sync(func() error { return f.g.syncs.measure(f.File.SyncData) })
@@ -261,7 +265,7 @@ func (f *guardFile) sync(op func() error) error {
 	f.g.synced(f.name, f.class, time.Since(start))
 	if err != nil {
 		err = f.g.check(f.name, err)
-		f.shouldRetry(err) // only to wait
+		f.shouldRetry(err) // called only to wait for disk space
 		return err
 	}
 	if f.manifest {

@@ -10,18 +10,18 @@ import (
 	"time"
 )
 
-// hashLen is the number of bytes of a SHA-256 that Export.Hash returns. It guards against accidents only.
+// hashLen is the number of bytes of the SHA-256 that Export.Hash returns. That is enough to detect accidents, but not attacks.
 const hashLen = 8
 
-// minKeyCost is the least that a key counts towards Config.ScrubRate, in bytes. Most keys are short, and the time to hash
-// them depends on their number. Counted by their size, they would keep a core busy at the default rate.
+// minKeyCost is the minimum number of bytes that a key counts towards Config.ScrubRate. Most keys are short, so the time to hash
+// depends on the number of keys. If keys counted only their size, hashing at the default rate would keep a core busy.
 const minKeyCost = 256
 
-// Hash returns a hash of the caller's keys and values, in hexadecimal. Replicas that have applied the same entries have the
-// same hash, wherever they keep their payloads. It reads no payload: each Pointer has its checksum, and the scrub verifies
-// the files. Replicas of different versions compare their hashes, so the calculation is a format.
+// Hash returns a hash of the caller's keys and values, in hexadecimal. Replicas that have applied the same entries have the same
+// hash, wherever the payloads are stored. Payloads are not read, because each Pointer contains the payload's checksum, and the
+// scrub verifies the files. Replicas of different versions compare hashes, so a change to the calculation is a format change.
 //
-// It shares Config.ScrubRate with the scrub, and passes the number of bytes read so far to progress. After the export is
+// Hash shares Config.ScrubRate with the scrub, and calls progress with the number of bytes read so far. After the export is
 // closed, the error is ErrExportGone.
 func (e *Export) Hash(ctx context.Context, progress func(read int64)) (string, error) {
 	h := sha256.New()
@@ -36,7 +36,8 @@ func (e *Export) Hash(ctx context.Context, progress func(read int64)) (string, e
 		progress(read)
 		cost := part.cost
 		if e.s.Space().Level >= SpaceLow {
-			// The export keeps obsolete files, and publishers need their space. To finish soon is worth the CPU time.
+			// The export pins obsolete files, and publishers need the disk space. So ignore minKeyCost, and spend more CPU time
+			// to finish sooner.
 			cost = part.size
 		}
 		if err := e.s.scrubLimiter.WaitN(ctx, min(cost, scrubBurst)); err != nil {
@@ -46,14 +47,14 @@ func (e *Export) Hash(ctx context.Context, progress func(read int64)) (string, e
 	return hex.EncodeToString(h.Sum(nil)[:hashLen]), nil
 }
 
-// hashedPart describes the keys that hashPart has added.
+// hashedPart describes the keys that one call of hashPart has hashed.
 type hashedPart struct {
 	size int    // in bytes
 	cost int    // the bytes that count towards Config.ScrubRate
-	next []byte // the key after them, or nil if none remains
+	next []byte // the first key that was not hashed, or nil if none remains
 }
 
-// hashPart adds keys to h, from start on, until their cost reaches scrubBurst.
+// hashPart adds keys and values to h, beginning at the key start, until the cost reaches scrubBurst.
 func (e *Export) hashPart(h hash.Hash, start []byte) (part hashedPart, err error) {
 	leave, err := e.s.enter()
 	if err != nil {
@@ -73,7 +74,8 @@ func (e *Export) hashPart(h hash.Hash, start []byte) (part hashedPart, err error
 			part.next = slices.Clone(key)
 			return false, nil
 		}
-		// The lengths keep a byte from passing as part of its neighbor.
+		// Prefix each field with its length, so that the key "ab" with the value "c" differs from the key "a" with the value
+		// "bc".
 		record = record[:0]
 		for _, field := range [...][]byte{key[prefixLen:], value} {
 			record = append(binary.AppendUvarint(record, uint64(len(field))), field...)

@@ -15,18 +15,18 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// Identity identifies a data directory. An empty directory is a new replica even under an old node name, because it has
-// lost the old replica's votes and acknowledged entries.
+// Identity identifies a data directory. An empty directory is a new replica even under an old node name, because the old
+// replica's votes and acknowledged entries are lost.
 type Identity struct {
 	Cluster string `json:"cluster"`
 	Node    string `json:"node"`
 	// Replica is a random ID that is chosen when the directory is created.
 	Replica string `json:"replica"`
-	// Epoch is incremented and synced at each Open. A directory that was reverted to an old copy reuses an epoch that
-	// its peers have already seen, which reveals that it has lost acknowledged writes.
+	// Epoch is incremented and synced at each Open. A directory that was reverted to an old copy reuses an epoch that peers have
+	// already seen, so the peers can detect that acknowledged writes were lost.
 	Epoch uint64 `json:"epoch"`
-	// Incarnation increases at each Open, even if the clock was set back. It is derived from the clock, so it normally
-	// also increases when the directory is replaced by a new one.
+	// Incarnation increases at each Open, even if the clock was set back. The value is derived from the clock, so it normally
+	// also increases when the directory is replaced by a new directory.
 	Incarnation uint64 `json:"started"`
 }
 
@@ -37,7 +37,7 @@ type identityFile struct {
 	Identity
 	Created  time.Time `json:"created"`
 	Complete bool      `json:"complete"` // the databases and other files have been created
-	// FeatureLevel is the level that a build needs to open the directory, or 0 for the base level.
+	// FeatureLevel is the level that a build needs to open the directory, or 0 for BaseFeatureLevel.
 	FeatureLevel uint32 `json:"featureLevel,omitempty"`
 }
 

@@ -21,20 +21,20 @@ type Restored struct {
 	Index uint64
 }
 
-// Import stages the chunks of one Export on disk, and then atomically replaces the group's state with them. It is not
-// safe for concurrent use.
+// Import stages the chunks of one Export on disk, and then atomically replaces the group's state with the staged data. An Import
+// is not safe for concurrent use.
 //
-// Chunks are written directly into Pebble tables, so each byte is written once. An interrupted import resumes after its
-// last closed table, unless the Store was closed meanwhile; see staging.go.
+// Chunks are written directly into Pebble tables, so each byte is written once. A table is closed when it reaches 32 MiB. An
+// interrupted import resumes after the last closed table, unless the Store was closed meanwhile; see staging.go.
 //
-// The tables are not read back. The ingestion rejects one that is missing or truncated. Other damage is found by the
-// block checksums, as in any table of the state: when the block is read, or by the scrub.
+// The tables are not read back. Pebble's ingestion rejects a missing or truncated table. Other damage is found by the block
+// checksums, as in any table of the state: when the block is read, or by the scrub.
 type Import struct {
 	st         *State
 	dir        string
 	tableBytes int64
 	progress   *progress      // shared with State.staged, which outlives the Import
-	pos        exportPosition // after the last accepted chunk
+	pos        exportPosition // the position after the last accepted chunk
 	w          *sstable.Writer
 	err        error // sticky, because the staged files are in an unknown state
 	closed     bool
@@ -66,7 +66,7 @@ func (st *State) Import(h Header) (*Import, error) {
 	return im, nil
 }
 
-// open resumes from the staged files if they belong to the export h. Otherwise it starts over with an empty directory.
+// open resumes from the staged files if they belong to the export h, and otherwise starts over with an empty directory.
 func (im *Import) open(h Header) error {
 	st := im.st
 	found, err := exists(st.s.fs, im.dir)
@@ -75,13 +75,13 @@ func (im *Import) open(h Header) error {
 	}
 	switch {
 	case st.staged == nil || !found:
-		// There is no earlier import, or an operator has removed its files.
+		// There is no earlier import, or an operator has removed the staged files.
 	case st.staged.header != h:
 		st.s.cfg.Logger.Info(stagedRemoved, "dir", im.dir, "reason", "a different export was offered")
 	default:
 		im.progress = st.staged
 		im.pos = st.staged.pos
-		// A disk error may have left an incomplete table. Its chunks are requested again.
+		// A disk error may have left an incomplete table. Remove the table; the caller requests its chunks again.
 		if err := st.s.fs.Remove(im.path(tableName(im.progress.tables))); !isNotExist(err) {
 			return err
 		}
@@ -98,7 +98,7 @@ func (im *Import) open(h Header) error {
 	return nil
 }
 
-// Next returns the number of the chunk to pass to Put. It starts above zero if the import was resumed.
+// Next returns the number of the next chunk to pass to Put. A resumed import starts above zero.
 func (im *Import) Next() uint64 { return im.pos.number }
 
 // Staged returns the size in bytes of the tables that have been completed.
@@ -107,9 +107,10 @@ func (im *Import) Staged() int64 { return im.progress.bytes }
 // Done reports whether the last chunk has been staged, so that Finish can be called.
 func (im *Import) Done() bool { return im.progress.complete }
 
-// Put stages chunk Next, and reports whether it was the last. It blocks for disk I/O. A damaged or out-of-order chunk
-// fails with ErrChunk and changes nothing. So does one that would leave less than an eighth of FullSpace, with
-// ErrNoSpace. After any other error the Import must be closed.
+// Put stages the chunk with the number Next, and reports whether that chunk was the last. Put blocks for disk I/O.
+//
+// A damaged or out-of-order chunk fails with ErrChunk. A chunk that would leave less than an eighth of Config.FullSpace free
+// fails with ErrNoSpace. Neither error changes anything. After any other error the Import must be closed.
 func (im *Import) Put(chunk []byte) (done bool, err error) {
 	leave, err := im.st.s.enter()
 	if err != nil {
@@ -176,14 +177,14 @@ func (im *Import) beginTable(name string) error {
 	return nil
 }
 
-// endTable syncs and closes the current table. Pebble ingests a table without syncing it.
+// endTable syncs and closes the current table. The sync is needed because Pebble does not sync the tables that it ingests.
 func (im *Import) endTable() error {
 	w := im.w
 	im.w = nil
 	return w.Close()
 }
 
-// checkpoint closes the current table, so that the import can resume after the chunks that it has accepted.
+// checkpoint closes the current table and records the progress, so that the import can resume after the accepted chunks.
 func (im *Import) checkpoint(complete bool) error {
 	if w := im.w; w != nil {
 		if err := im.endTable(); err != nil {
@@ -202,11 +203,11 @@ func (im *Import) checkpoint(complete bool) error {
 	return nil
 }
 
-// Finish atomically and durably replaces the group's keys, applied index, snapshot record and Restored marker. r.Index
-// must not exceed the export's index. It blocks for disk I/O, and closes the Import on success. If the staged files
-// cannot be ingested, for example because they are damaged, it removes them and the import must restart.
+// Finish atomically and durably replaces the group's keys, applied index, snapshot record and Restored marker. r.Index must not
+// exceed the export's index. Finish blocks for disk I/O, and closes the Import on success. If Pebble cannot ingest the staged
+// files, for example because of damage, Finish removes the files and the import must restart.
 //
-// No commit may run concurrently, and the group's Iters must be closed. Finish closes its Exports.
+// No commit may run concurrently, and the group's Iters must be closed. Finish closes the group's Exports.
 func (im *Import) Finish(ctx context.Context, r SnapshotRecord) error {
 	leave, err := im.st.s.enter()
 	if err != nil {
@@ -242,7 +243,7 @@ func (im *Import) Finish(ctx context.Context, r SnapshotRecord) error {
 		return err // ctx ended before the replacement began, so Finish can be called again
 	}
 	im.point("import.replaced")
-	// The import has taken effect, so a failure here is not an error. The next Open removes the files.
+	// The import has taken effect, so a failure to clean up is only logged. The next Open removes the files.
 	if err := im.st.removeStaged(); err != nil {
 		im.st.s.cfg.Logger.Warn("cannot remove the staged files of a finished import", "dir", im.dir, errAttr(err))
 	}
@@ -251,7 +252,7 @@ func (im *Import) Finish(ctx context.Context, r SnapshotRecord) error {
 	return nil
 }
 
-// stageMeta writes the group's metadata as one more table, so that it is ingested atomically with the keys.
+// stageMeta writes the group's metadata as an additional table, so that metadata and keys are ingested atomically.
 func (im *Import) stageMeta(r SnapshotRecord) error {
 	h := im.progress.header
 	if err := im.beginTable(metaName); err != nil {
@@ -269,10 +270,10 @@ func (im *Import) stageMeta(r SnapshotRecord) error {
 // errStaged indicates that Pebble rejected the staged tables. The state is unchanged.
 var errStaged = errors.New("staged files are damaged")
 
-// replace replaces all of the group's data with tables, in one manifest update. From then on no payload up to
-// restored.Index is read from a segment.
+// replace replaces all of the group's data with tables, in one manifest update. From then on no payload up to restored.Index is
+// read from a segment.
 //
-// It returns ctx's cause or errStaged, and the old state is then still in place. Other failures terminate the process.
+// The error is ctx's cause or errStaged, and the old state is then still in place. Other failures terminate the process.
 func (st *State) replace(ctx context.Context, tables []string, restored Restored) error {
 	applied := restored.Index
 	defer st.endExports()()
@@ -283,7 +284,8 @@ func (st *State) replace(ctx context.Context, tables []string, restored Restored
 	if err := ctx.Err(); err != nil {
 		return context.Cause(ctx)
 	}
-	// Lower the watermark first, so that it never exceeds the stored state.
+	// The imported state may have a lower applied index. Lower the watermark first, so that the watermark never exceeds the
+	// stored state.
 	st.watermarkLimit.Store(applied)
 	st.s.fail("cannot write watermarks", st.s.updateWatermarks())
 	disk.Point(st.s.cfg.FS, "import.before")
@@ -291,9 +293,9 @@ func (st *State) replace(ctx context.Context, tables []string, restored Restored
 	span := pebble.KeyRange{Start: lower, End: upper}
 	_, err := st.s.stateDB.IngestAndExcise(context.WithoutCancel(ctx), tables, nil, nil, span)
 	if err != nil {
-		// Ingestion is atomic, and guard has already terminated the process if the manifest failed.
+		// Ingestion is atomic, and guard has already terminated the process if a write to the manifest failed.
 		m, e := st.durableMeta()
-		// If the marker shows that the old state is still in place, the import can restart. Any other outcome is fatal.
+		// If the Restored marker shows that the old state is still in place, the import can restart. Any other outcome is fatal.
 		unchanged := e == nil && (!m.hasRestored || m.restored.ID != restored.ID)
 		if unchanged {
 			st.watermarkLimit.Store(^uint64(0))
@@ -302,7 +304,7 @@ func (st *State) replace(ctx context.Context, tables []string, restored Restored
 	}
 	st.s.fail("cannot replace state", err)
 	disk.Point(st.s.cfg.FS, "import.ingested")
-	// The caller is about to rely on the new state, so confirm that it would survive a power loss.
+	// The caller is about to rely on the new state, so confirm that the state would survive a power loss.
 	m, err := st.durableMeta()
 	if err == nil && (m.applied != applied || !m.hasRestored) {
 		err = fmt.Errorf("state of group %d: replaced with index %d, but the durable index is %d", st.group, applied, m.applied)
@@ -310,13 +312,13 @@ func (st *State) replace(ctx context.Context, tables []string, restored Restored
 	st.s.fail("cannot replace state", err)
 	st.applied.Store(applied)
 	st.restored.Store(&restored)
-	st.collector = collector{st: st} // its extents describe the old state
+	st.collector = collector{st: st} // the collector's extents describe the old state
 	st.watermarkLimit.Store(^uint64(0))
 	st.s.markDirty()
 	return nil
 }
 
-// Close closes the Import and keeps its staged files, so that it can be resumed while the Store is open. It is
+// Close closes the Import but keeps the staged files, so that State.Import can resume for as long as the Store is open. Close is
 // idempotent.
 func (im *Import) Close() error {
 	return im.closeWith(func() error {
@@ -324,7 +326,7 @@ func (im *Import) Close() error {
 		case im.w == nil:
 			return nil
 		case im.err != nil:
-			return im.endTable() // the progress does not count this table, so it will be removed
+			return im.endTable() // im.progress does not count this table, so Import.open will remove it
 		}
 		return im.checkpoint(im.progress.complete)
 	})
@@ -340,7 +342,7 @@ func (im *Import) Abort() error {
 	})
 }
 
-// closeWith closes an open Import, after calling cleanup unless the Store is closed.
+// closeWith calls cleanup and closes the Import, unless the Import is already closed. cleanup is skipped if the Store is closed.
 func (im *Import) closeWith(cleanup func() error) error {
 	if im.closed {
 		return nil

@@ -6,7 +6,7 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 )
 
-// Iter iterates over keys in order. It must be positioned before use, and is not safe for concurrent use.
+// Iter iterates over a group's keys in order. An Iter must be positioned before use, and is not safe for concurrent use.
 type Iter struct {
 	s   *Store
 	it  *pebble.Iterator
@@ -20,8 +20,8 @@ func (s *Store) newIter(r pebble.Reader, group uint32, lower, upper []byte) *Ite
 	return &Iter{s: s, it: it, buf: stateKey(group, stateUser, nil)}
 }
 
-// First moves the iterator to the first key, and reports whether there is one. Like Last, SeekGE, SeekLT and Next, it also
-// returns false on an error, which Close returns.
+// First moves the iterator to the first key, and reports whether there is a key. Like Last, SeekGE, SeekLT, Next and Prev, First
+// also returns false on an error, which Close then returns.
 func (it *Iter) First() bool            { return it.it.First() }
 func (it *Iter) Last() bool             { return it.it.Last() }
 func (it *Iter) SeekGE(key []byte) bool { return it.it.SeekGE(it.prefixed(key)) }
@@ -38,7 +38,8 @@ func (it *Iter) prefixed(key []byte) []byte {
 func (it *Iter) Key() []byte   { return it.it.Key()[prefixLen:] }
 func (it *Iter) Value() []byte { return it.it.Value() }
 
-// Close releases the iterator and returns any iteration error. Ignoring that would silently skip data.
+// Close releases the iterator and returns any iteration error. The caller must check the error, because a failed iteration looks
+// like a finished iteration, and would silently skip data.
 func (it *Iter) Close() error {
 	err := it.it.Error()
 	return errors.Join(err, it.it.Close())

@@ -5,12 +5,13 @@ import (
 	"errors"
 )
 
-// The keys of the state database. Each starts with the 4-byte big-endian group number, so a group's keys are contiguous.
+// These are the keys of the state database. Each key starts with the 4-byte big-endian group number, so a group's keys are
+// contiguous.
 //
 //	group | stateMeta | name                applied index, snapshot record, Restored marker
 //	group | stateUser | key                 the caller's keys
-//	group | stateSummary | index            the references to an entry's payloads; see references.go
-//	group | stateSummary | index | suffix   the references that a later entry has added
+//	group | stateSummary | index            a summary of the references to an entry's payloads; see references.go
+//	group | stateSummary | index | suffix   a supplement: the references that a later entry has added
 //	group | statePayload | index | offset   a payload that is not in a segment
 //
 // Only the caller's keys are the same on all replicas.

@@ -11,15 +11,16 @@ const BaseFeatureLevel = 1
 // ExchangesLevel is the feature level that adds exchanges, bound queues and exclusive queues.
 const ExchangesLevel = 2
 
-// ForkInheritanceLevel is the feature level from which an edited subscription that moves to a topic of its own keeps its
-// deduplication keys, and the room that prepared transactions have reserved.
+// ForkInheritanceLevel is the feature level from which an edited subscription that moves to a separate feed of its shard keeps
+// the deduplication keys of the old feed, and the room that prepared transactions have reserved there.
 const ForkInheritanceLevel = 2
 
-// ObservedJumpsLevel is the feature level from which a group's timeline tells a jump of the clocks from downtime.
+// ObservedJumpsLevel is the feature level from which a group's timeline distinguishes a jump of the wall clocks from downtime;
+// see clustertime.Jump.Observed.
 const ObservedJumpsLevel = 2
 
-// FeatureLevel is the highest feature level that this build supports. A feature level names a set of formats for
-// files, commands and records. "Changing a format" in CONTRIBUTING.md explains how to add one.
+// FeatureLevel is the highest feature level that this build supports. A feature level names a set of formats for files, commands
+// and records. "Changing a format" in CONTRIBUTING.md explains how to add a level.
 const FeatureLevel = ExchangesLevel
 
 // ErrNewer is wrapped by every error for data in a format that this build does not support. The data is intact, and a
@@ -29,9 +30,9 @@ var ErrNewer = errors.New("written by a newer version of Posthouse")
 // FeatureLevel returns the highest feature level that the Store supports; see Config.FeatureLevel.
 func (s *Store) FeatureLevel() uint32 { return s.cfg.FeatureLevel }
 
-// RequireFeatureLevel durably records that the directory may hold data of the given level. From then on, Open fails in
-// a build that supports less. The recorded level never decreases. If the Store itself supports less, RequireFeatureLevel
-// writes nothing and returns an error that wraps ErrNewer.
+// RequireFeatureLevel durably records that the directory may hold data of the given level. From then on, Open fails in a build
+// that supports only lower levels. The recorded level never decreases. If the Store itself does not support the level,
+// RequireFeatureLevel writes nothing and returns an error that wraps ErrNewer.
 func (s *Store) RequireFeatureLevel(level uint32) error {
 	if err := s.cfg.checkFeatureLevel(level); err != nil {
 		return err

@@ -21,35 +21,39 @@ type Entry struct {
 	AppendedAt time.Time // wall time with nanosecond precision, or zero
 }
 
-// Log holds one group's Raft log, term and vote. It is safe for concurrent use. Writers of entries serialize, and so do
-// writers of the term and vote, but the two kinds do not wait for each other. Readers wait for neither.
+// Log holds one group's Raft log, term and vote, and is safe for concurrent use. Writes of entries are serialized, and so are
+// writes of the term and vote, but the two kinds of write do not wait for each other. Reads wait for neither kind.
 //
-// The indexes are contiguous, as in hashicorp/raft's MonotonicLogStore. An empty log can start at any index. Entries
-// are stored in segment files (segment.go), which remain after a truncation while the group's State points into them.
+// The indexes are contiguous, as in hashicorp/raft's MonotonicLogStore. An empty log can start at any index. Entries are stored
+// in segment files (segment.go). A segment stays on disk after TruncateBefore for as long as the group's State points into the
+// segment.
 //
-// Three orderings make a crash safe:
-//   - A segment is in the durable segment list before an entry is written to it.
-//   - An entry is synced before a watermark covers it. Only StartAppend lets readers see it earlier.
-//   - A truncation of the tail lowers the watermark, then writes the list, and only then deletes files.
+// Three ordering rules make a crash safe:
+//   - A segment is in the durable segment list before an entry is written to the segment.
+//   - An entry is synced before a watermark (watermarks.go) covers the entry. Only StartAppend lets readers see an unsynced
+//     entry.
+//   - A truncation of the tail lowers the watermark, then writes the segment list, and only then deletes files.
 type Log struct {
 	s     *Store
 	group uint32
 
-	wmu    ioMutex        // held while writing and syncing entries
-	writer *segmentWriter // of the last segment, if this process created it and has not sealed it; guarded by wmu
-	vmu    sync.Mutex     // held while writing and syncing hard; acquired after wmu
+	wmu ioMutex // held while writing and syncing entries
+	// writer appends to the last segment. It is nil unless this process created the segment and has not sealed it. Guarded by
+	// wmu.
+	writer *segmentWriter
+	vmu    sync.Mutex // held while writing and syncing the hard state; acquired after wmu
 
 	listMu      sync.Mutex // held while writing the segment list; acquired after wmu
-	listedFirst uint64     // the first index according to the list's file; guarded by listMu
+	listedFirst uint64     // the first index in the segment list on disk; guarded by listMu
 
 	mu             sync.RWMutex // guards the fields below; writers also hold wmu, except to delete retired segments
 	list           segmentList
 	last, lastTerm uint64    // 0 if the log is empty
-	watermarkLimit watermark // upper bound for the watermark file
+	watermarkLimit watermark // the highest watermark that may be written for this log
 	recent         recentEntries
-	unwritten      []Entry   // the end of the log, from StartAppend until the last segment has it
+	unwritten      []Entry   // the entries of StartAppend, until they are written to the last segment
 	hard           hardState // written with vmu held instead of wmu
-	damage         error     // written with wmu and vmu held
+	damage         error     // see Damage; written with wmu and vmu held
 	payloadDamage  error     // like damage, but the entries, term and vote are intact
 }
 
@@ -76,8 +80,8 @@ func (l *Log) bounds() (first, last uint64) {
 	return min(l.list.first, l.last), l.last
 }
 
-// Entry returns the entry at index i, or ErrNotFound. The caller may retain its bytes but must not modify them, because
-// the cache may share them.
+// Entry returns the entry at index i, or ErrNotFound. The caller may retain the entry's bytes, but must not modify them, because
+// the bytes may be shared with the cache.
 func (l *Log) Entry(i uint64) (Entry, error) {
 	if e, ok := l.inMemory(i); ok {
 		return e, nil
@@ -104,7 +108,7 @@ func (l *Log) read(i uint64) (Entry, error) {
 	for {
 		l.mu.RLock()
 		g, ok := l.list.find(i)
-		ok = ok && i >= l.list.first && i <= l.last // a segment can outlive the entries that it holds
+		ok = ok && i >= l.list.first && i <= l.last // a segment can hold entries that have left the log
 		l.mu.RUnlock()
 		if !ok {
 			return Entry{}, ErrNotFound
@@ -114,8 +118,8 @@ func (l *Log) read(i uint64) (Entry, error) {
 			l.s.fail("cannot read log", err)
 			return e, nil
 		}
-		// The read held no lock, so a truncation may have deleted the file. In that case the loop looks up the entry
-		// again. Segment numbers are never reused, so if the number is unchanged, the damage is real.
+		// The read held no lock, so a truncation may have deleted the file. In that case the loop looks up the entry again.
+		// Segment numbers are never reused, so if the entry is still in a segment with the same number, the damage is real.
 		if now, _ := l.segmentOf(i); now.number == g.number {
 			l.s.fatal("corrupt data", &CorruptError{Path: l.segmentPath(g.number), Remedy: remedySegment, Err: err})
 		}
@@ -136,14 +140,15 @@ func (l *Log) readRecord(g *segment, i uint64) (Entry, error) {
 	return e, err
 }
 
-// ioMutex is a mutex that is held during I/O. It has a capacity of 1. Unlike with a sync.Mutex, a simulation's virtual
-// time advances while a goroutine waits for it, so its disk can be slow.
+// ioMutex is a mutex that is held during I/O. The channel must have a capacity of 1. A simulation's virtual time advances while a
+// goroutine waits for a channel, but not for a sync.Mutex, so ioMutex lets a simulation have a slow disk.
 type ioMutex chan struct{}
 
 func (m ioMutex) Lock()   { m <- struct{}{} }
 func (m ioMutex) Unlock() { <-m }
 
-// writable starts a call that changes the entries, and done ends it.
+// writable enters the Store and acquires wmu for a call that changes the entries. done releases both. writable fails if the Store
+// is closed or the log is damaged.
 func (l *Log) writable() (done func(), err error) {
 	leave, err := l.s.enter()
 	if err != nil {
@@ -161,9 +166,9 @@ func (l *Log) writable() (done func(), err error) {
 	return done, nil
 }
 
-// Append appends entries atomically, and returns when they are synced. On a full disk it waits for space. The log
-// retains the entries' bytes, so the caller must never modify them. It returns ErrGap if the entries do not directly
-// follow the last one, and ErrTermBackwards if a term decreases.
+// Append appends entries atomically, and returns after the sync. On a full disk it waits for space. The log retains the entries'
+// bytes, so the caller must never modify the bytes. The error is ErrGap if the entries do not directly follow the log's last
+// entry, and ErrTermBackwards if a term decreases.
 func (l *Log) Append(entries []Entry) error {
 	if len(entries) == 0 {
 		return nil
@@ -185,9 +190,11 @@ func (l *Log) Append(entries []Entry) error {
 	return nil
 }
 
-// StartAppend is like Append, but returns as soon as readers can see the entries, of which there must be at least one.
-// They are only in memory. The caller must call finish once, on any goroutine, which writes and syncs them. Until it
-// returns, the slice must not change, and other writers of entries and Store.Close wait.
+// StartAppend is like Append, but returns as soon as readers can see the entries in memory, so that a leader can replicate during
+// the write. entries must not be empty.
+//
+// The caller must call finish exactly once, on any goroutine, to write and sync the entries. Until finish returns, the slice must
+// not change, and Store.Close and other writers of entries wait.
 func (l *Log) StartAppend(entries []Entry) (finish func(), err error) {
 	done, err := l.writable()
 	if err != nil {
@@ -227,13 +234,13 @@ func (l *Log) checkAppend(entries []Entry) error {
 // prepareSegment ensures that the last segment can take the entries from index first on.
 func (l *Log) prepareSegment(first uint64) {
 	if l.writer == nil || l.writer.size >= l.s.cfg.SegmentBytes {
-		// There is no writer after a restart or a truncation of the tail. The old file may end with invalid records, so
-		// it is never appended to again.
+		// The segment is full, or there is no writer because of a restart or a truncation of the tail. In the latter cases the
+		// old file may end with invalid records, so it is never appended to again.
 		l.startSegment(first)
 	}
 }
 
-// writeRecords writes entries to the last segment, and returns the offset of the first.
+// writeRecords writes entries to the last segment, and returns the file offset of the first record.
 func (l *Log) writeRecords(entries []Entry) (offset int64) {
 	disk.Point(l.s.cfg.FS, "append.before")
 	offset = l.writer.size
@@ -249,8 +256,8 @@ func (l *Log) syncRecords(entries []Entry) {
 	l.s.fail("cannot write log", l.writer.markSynced(&entries[len(entries)-1]))
 }
 
-// makeUnwrittenVisible lets readers see entries before they are written. The segment does not list them yet, because a scrub
-// would take their absence from the file for damage.
+// makeUnwrittenVisible lets readers see entries that are not written yet. The entries are not added to the segment's metadata,
+// because a scrub would not find them in the file and would report damage.
 func (l *Log) makeUnwrittenVisible(entries []Entry) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -277,7 +284,7 @@ func (l *Log) makeVisible(entries []Entry, offset int64) {
 	}
 }
 
-// finishAppend lets the watermark cover the whole log, which must be synced.
+// finishAppend allows the watermark to cover the whole log. All entries must be synced.
 func (l *Log) finishAppend(start time.Time) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -287,7 +294,7 @@ func (l *Log) finishAppend(start time.Time) {
 	l.s.metrics.append.Observe(time.Since(start).Seconds())
 }
 
-// Probe writes and syncs without adding an entry, to prove that the log is writable. It does nothing to an empty log.
+// Probe writes and syncs without adding an entry, to prove that the log is writable. Probe does nothing if the log is empty.
 func (l *Log) Probe() error {
 	done, err := l.writable()
 	if err != nil {
@@ -301,7 +308,7 @@ func (l *Log) Probe() error {
 	return nil
 }
 
-// startSegment seals the last segment, and durably adds an empty one for the entries from index first on.
+// startSegment seals the last segment, and durably adds an empty segment for the entries from index first on.
 func (l *Log) startSegment(first uint64) {
 	l.sealSegment()
 	g := &segment{number: l.list.created + 1, first: first, last: first - 1, size: int64(len(segmentMagic))}
@@ -323,8 +330,8 @@ func (l *Log) startSegment(first uint64) {
 	l.writeList(removed)
 }
 
-// sealSegment ends the last segment. It adds the offset table, unless the segment is empty and will be deleted. The
-// caller must write the segment list afterwards.
+// sealSegment closes the last segment for appends and writes the offset table. An empty segment gets no table, because it will be
+// deleted. The caller must write the segment list afterwards.
 func (l *Log) sealSegment() {
 	l.s.fail("cannot write log", l.closeWriter())
 	l.mu.RLock()
@@ -336,7 +343,7 @@ func (l *Log) sealSegment() {
 	table := appendOffsets(nil, g.offsets[:len(g.offsets)-1])
 	f, err := l.s.fs.OpenReadWrite(l.segmentPath(g.number), vfs.WriteCategoryUnspecified)
 	l.s.fail("cannot write log", err)
-	// The table follows the last valid record. After a crash it overwrites the start of any torn append.
+	// The table follows the last valid record, and so overwrites the start of any append that a crash has torn.
 	_, err = f.WriteAt(table, g.size)
 	l.s.fail("cannot write log", errors.Join(err, f.SyncData(), f.Close()))
 	disk.Point(l.s.cfg.FS, "segment.sealed")
@@ -344,7 +351,7 @@ func (l *Log) sealSegment() {
 	defer l.mu.Unlock()
 	g.table = g.size
 	g.size += int64(len(table))
-	l.list.setFirst(l.list.first) // only a sealed segment can retire, so this one may be overdue
+	l.list.setFirst(l.list.first) // retires g if all its entries left the log while g was unsealed
 }
 
 func (l *Log) closeWriter() (err error) {
@@ -364,8 +371,8 @@ func (l *Log) Vote() (term uint64, candidate string, ok bool) {
 	return h.voteTerm, h.candidate, h.voted
 }
 
-// Generation returns how many times the group has been reseeded in this data directory. A reseeded replica is a new
-// Raft member, so its server ID must include both Identity.Replica and the generation. It does not block.
+// Generation returns how many times the group has been reseeded in this data directory. A reseeded replica is a new Raft member,
+// so the Raft server ID must include both Identity.Replica and the generation. Generation does not block.
 func (l *Log) Generation() uint32 { return uint32(l.hardState().generation) }
 
 func (l *Log) hardState() hardState {
@@ -374,7 +381,7 @@ func (l *Log) hardState() hardState {
 	return l.hard
 }
 
-// SetTerm stores the current term and returns when it is synced. A lower term fails with ErrTermBackwards.
+// SetTerm stores the current term, and returns after the sync. A term below the stored term fails with ErrTermBackwards.
 func (l *Log) SetTerm(term uint64) error {
 	return l.updateHard("term", func(h *hardState) error {
 		if term < h.term {
@@ -385,8 +392,8 @@ func (l *Log) SetTerm(term uint64) error {
 	})
 }
 
-// SetVote atomically stores a vote and raises the current term to at least term. It returns when that is synced. A term
-// below that of the last vote fails with ErrTermBackwards.
+// SetVote atomically stores a vote and raises the current term to at least term. It returns after the sync. A term below the term
+// of the last vote fails with ErrTermBackwards.
 func (l *Log) SetVote(term uint64, candidate string) error {
 	return l.updateHard("vote", func(h *hardState) error {
 		if h.voted && term < h.voteTerm {
@@ -400,7 +407,7 @@ func (l *Log) SetVote(term uint64, candidate string) error {
 	})
 }
 
-// updateHard applies change to a copy of the hard state, and syncs the result if it differs. point is the prefix of the
+// updateHard applies change to a copy of the hard state, and syncs the copy if anything has changed. point is the prefix of the
 // crash points for tests.
 func (l *Log) updateHard(point string, change func(*hardState) error) error {
 	leave, err := l.s.enter()
@@ -411,7 +418,7 @@ func (l *Log) updateHard(point string, change func(*hardState) error) error {
 	l.vmu.Lock()
 	defer l.vmu.Unlock()
 	if l.damage != nil {
-		return l.damage // the replica may have forgotten a vote, or entries that a candidate must have
+		return l.damage // the replica may have lost a vote, or entries that a candidate must have to get its vote
 	}
 	before := l.hard
 	next := before
@@ -422,7 +429,7 @@ func (l *Log) updateHard(point string, change func(*hardState) error) error {
 	l.storeHard(next)
 	disk.Point(l.s.cfg.FS, point+".synced")
 	if before.term == 0 {
-		// A group without a watermark is assumed never to have voted, so write one before the first term is used.
+		// Open assumes that a group without a watermark has never voted, so write a watermark before the first term is used.
 		l.s.fail("cannot write watermarks", l.s.updateWatermarks())
 	}
 	return nil

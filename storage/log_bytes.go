@@ -5,10 +5,10 @@ import (
 	"sort"
 )
 
-// Bytes returns the size of the log's entries on disk, including those that are being written. It does not block.
+// Bytes returns the size in bytes of the log's entries on disk, including entries that are being written. It does not block.
 func (l *Log) Bytes() int64 { return l.BytesAfter(0) }
 
-// BytesAfter returns the size of the entries after index i. It does not block.
+// BytesAfter is like Bytes, but counts only the entries after index i.
 func (l *Log) BytesAfter(i uint64) int64 {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
@@ -54,7 +54,7 @@ func (l *Log) segments() []segment {
 	return list
 }
 
-// segmentOf returns a copy of the segment that has the entry at index i, whether or not that is still in the log.
+// segmentOf returns a copy of the segment that has the entry at index i, even if the entry has left the log.
 func (l *Log) segmentOf(i uint64) (segment, bool) {
 	l.mu.RLock()
 	defer l.mu.RUnlock()

@@ -10,13 +10,13 @@ type recentEntries struct {
 	skip    int
 }
 
-// cachedSize is the memory that a cached entry takes. For a small one that is mostly its slot, which counts twice
-// because up to half of the slots are unused; see dropFirst.
+// cachedSize returns the bytes of memory that a cached entry takes. For a small entry, most of that memory is the entry's slot in
+// recentEntries.entries. The slot counts twice, because up to half of the slots are unused; see dropFirst.
 func cachedSize(e *Entry) int64 { return int64(entrySize(e)) + 2*int64(unsafe.Sizeof(*e)) }
 
 func (c *recentEntries) get(i uint64) (Entry, bool) { return entryAt(c.entries[c.skip:], i) }
 
-// entryAt returns the entry with index i, if it is among the contiguous entries.
+// entryAt returns the entry with index i, if entries contains that index. The indexes in entries must be contiguous.
 func entryAt(entries []Entry, i uint64) (Entry, bool) {
 	if len(entries) == 0 || i < entries[0].Index || i > entries[len(entries)-1].Index {
 		return Entry{}, false
@@ -24,7 +24,7 @@ func entryAt(entries []Entry, i uint64) (Entry, bool) {
 	return entries[i-entries[0].Index], true
 }
 
-// add takes ownership of e's bytes, appends it, and evicts the oldest entries as needed.
+// add appends e and takes ownership of e's bytes. The oldest entries are evicted until the cache is within c.limit.
 func (c *recentEntries) add(e Entry) {
 	c.entries = append(c.entries, e)
 	c.bytes += cachedSize(&e)
@@ -42,7 +42,7 @@ func (c *recentEntries) dropFirst() {
 		c.entries = c.entries[:0]
 		c.skip = 0
 	} else if c.skip > 256 && c.skip > len(c.entries)/2 {
-		// Most of the slice is unused. Moving the rest only now keeps the cost per entry constant.
+		// Compact the slice only when more than half is unused, which keeps the amortized cost per entry constant.
 		n := copy(c.entries, c.entries[c.skip:])
 		clear(c.entries[n:])
 		c.entries = c.entries[:n]

@@ -9,8 +9,8 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// loadLogs reads and verifies every log. A damaged entry in the middle of a log must be found before the replica votes.
-// Of the retired segments, which hold the backlog, it checks only the size and leaves the rest to the scrub.
+// loadLogs reads and verifies every log, because a damaged entry in the middle of a log must be found before the replica votes.
+// For the retired segments, which hold the backlog, loadLogs checks only the size. The scrub verifies their contents.
 func (s *Store) loadLogs() error {
 	if err := s.makeDirectory(s.path(disk.LogDir)); err != nil {
 		return err
@@ -43,14 +43,15 @@ func (s *Store) loadLogs() error {
 			return err
 		}
 	}
-	// An earlier process may have been killed before it synced the directory.
+	// An earlier process may have been killed before syncing the directory.
 	return syncDir(s.fs, s.path(disk.LogDir))
 }
 
-// load reads a log whose files have the given suffixes. It changes no file of a damaged log, which may be the best
+// load reads a log whose files have the given suffixes. The files of a damaged log are not changed, because they may be the best
 // remaining copy.
 //
-// The segments and the votes show what the replica has now, and the watermark shows what it had synced. If it has less,
+// The segments and the votes file show what the replica has now, and the watermark shows what the replica had synced. For
+// example, a log that ends at entry 90 with a watermark at entry 100 of the same term has lost 10 synced entries. In such a case
 // load sets l.damage and returns nil, so that the node still starts and can reseed the group.
 func (l *Log) load(files map[string]bool) error {
 	l.hard = l.s.votes.groups[l.group]
@@ -58,7 +59,7 @@ func (l *Log) load(files map[string]bool) error {
 	if path, err := l.loadSegments(files); isDamage(err) {
 		damage.Path = path
 		damage.Err = err
-		// The log now appears empty. It keeps the counter, because segment numbers are never reused.
+		// Make the log appear empty, but keep list.created, because segment numbers are never reused.
 		l.list = segmentList{created: l.list.created}
 		l.last = 0
 		l.lastTerm = 0
@@ -68,31 +69,33 @@ func (l *Log) load(files map[string]bool) error {
 	l.listedFirst = l.list.first
 	l.watermarkLimit = watermark{generation: l.hard.generation, index: l.last, term: l.lastTerm}
 	m := l.s.watermarks.last.groups[l.group]
-	onlyGeneration := m == (watermark{generation: m.generation, applied: m.applied}) // no entry and no term
+	onlyGeneration := m == (watermark{generation: m.generation, applied: m.applied}) // m has no entry and no term
 	switch {
 	case m.generation < l.hard.generation:
-		// The newer watermark slot was lost. m is from before a Reseed, so it says nothing about this log.
+		// The newer slot of the watermark file was lost. m is from before a Reseed, and says nothing about this log.
 		m = l.watermarkLimit
 	case m.generation > l.hard.generation && onlyGeneration:
-		// Reseed writes such a watermark first and the votes last, so a crash has interrupted it. Finish it. The
-		// segments are discarded, so damage in them does not matter.
+		// A crash has interrupted Reseed, which writes such a watermark first and the votes last. Finish the Reseed. Any damage
+		// in the segments does not matter, because they are discarded.
 		l.watermarkLimit = watermark{generation: m.generation}
 		return l.startGeneration(m.generation, false)
 	case damage.Err == nil:
-		// The files are readable, but a damaged end looks like a torn write. Only the watermarks tell them apart.
+		// The files are readable, but damage at the end of the log looks like a torn write. Only the watermarks distinguish the
+		// two.
 		m = l.raiseToTail(m)
 		damage.Path, damage.Err = l.checkWatermark(m)
 	}
 	if damage.Err != nil {
 		l.damage = damage
-		// Keep the old watermark, so that the next Open finds the damage again. The generation comes from it too,
-		// because the votes file may be what was lost.
+		// Keep the old watermark, so that the next Open finds the damage again. Take the generation from the watermark too,
+		// because the votes file may have been lost.
 		l.watermarkLimit = m
 		l.hard.generation = m.generation
 		l.s.cfg.Logger.Error("log is damaged; this replica must not vote", "group", l.group, errAttr(damage))
 		return nil
 	}
-	// Remove the files that the list does not name. A crash leaves them behind while a segment is added or deleted.
+	// Remove the files that the segment list does not name. Such files remain after a crash while a segment was being added or
+	// deleted.
 	delete(files, disk.SegmentList)
 	delete(files, disk.Tail)
 	delete(files, disk.Damaged)
@@ -105,7 +108,7 @@ func (l *Log) load(files map[string]bool) error {
 	return nil
 }
 
-// loadSegments reads the segment list and the segments. With an error it returns the path of the file.
+// loadSegments reads the segment list and the segments. On an error, path names the affected file.
 func (l *Log) loadSegments(files map[string]bool) (path string, err error) {
 	var intactFrom uint64
 	if files[disk.Damaged] {
@@ -116,9 +119,10 @@ func (l *Log) loadSegments(files map[string]bool) (path string, err error) {
 	path = l.path(disk.SegmentList)
 	b, err := readFile(l.s.fs, path)
 	if isNotExist(err) {
-		// The first segment is created before the list. If it had entries, the watermarks reveal that.
+		// The first segment is created before the list, so a crash can leave segment 1 without a list. If that segment had
+		// entries, the watermarks reveal the loss.
 		for suffix := range files {
-			// Any later segment proves that a list existed, so its absence is damage.
+			// Any later segment proves that a list existed, so the missing list is damage.
 			if strings.HasSuffix(suffix, disk.SegmentSuffix) && suffix != segmentSuffix(1) {
 				return path, err
 			}
@@ -132,8 +136,8 @@ func (l *Log) loadSegments(files map[string]bool) (path string, err error) {
 		return path, err
 	}
 	if l.list.first != 0 {
-		// intactFrom is 0 unless a damage record names a retired segment. The list may not show the truncation that
-		// retired it. Repeat the truncation, so that the segment is not read as part of the log.
+		// intactFrom is 0 unless a damage record names a retired segment. The list may not show the truncation that retired the
+		// segment. Repeat the truncation, so that the damaged segment is not read as part of the log.
 		l.list.first = max(l.list.first, intactFrom)
 	}
 	for _, g := range l.list.segments {
@@ -143,7 +147,7 @@ func (l *Log) loadSegments(files map[string]bool) (path string, err error) {
 		l.last = g.last
 	}
 	if l.list.first == 0 || l.list.first > l.last {
-		// The log is empty. It was truncated completely, or the first append to it did not complete.
+		// The log is empty, because all entries were truncated or the first append did not complete.
 		l.last = 0
 		l.lastTerm = 0
 		l.list.setFirst(0)
@@ -151,9 +155,8 @@ func (l *Log) loadSegments(files map[string]bool) (path string, err error) {
 	return "", nil
 }
 
-// loadSegment verifies a listed segment, sets its offsets unless it is retired, and updates l.lastTerm. For an unsealed
-// segment it also finds the last entry. Of a retired segment, whose entries have all left the log, it checks only the
-// size.
+// loadSegment verifies a segment of the list, sets g.offsets, and updates l.lastTerm. For an unsealed segment, loadSegment also
+// finds the last entry. For a retired segment, whose entries have all left the log, only the file's size is checked.
 func (l *Log) loadSegment(g *segment) error {
 	path := l.segmentPath(g.number)
 	info, err := l.s.fs.Stat(path)
@@ -166,7 +169,7 @@ func (l *Log) loadSegment(g *segment) error {
 	case info.Size() < g.size:
 		return fmt.Errorf("%w: the file has %d bytes instead of %d", errInvalidRecord, info.Size(), g.size)
 	case g.sealed() && (l.list.first == 0 || g.last < l.list.first):
-		// The segment is retired. Reading it would make the time to start depend on the backlog.
+		// The segment is retired. Reading retired segments would make the startup time depend on the backlog.
 		return nil
 	}
 	f, err := l.s.fs.Open(path)

@@ -7,12 +7,14 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// tailWatermark identifies the last synced entry of a log's unsealed segment. It covers the entries that the watermark
-// file does not cover yet, which may already have been acknowledged.
+// tailWatermark identifies the last synced entry of a log's unsealed segment. The watermark file lags by about
+// Config.WatermarkInterval, 100 ms by default, and entries are acknowledged sooner. The tail watermark lets Open detect damage to
+// these newest entries too.
 //
-// Append writes it after the segment's sync and before it returns, but never syncs it, because that would double the
-// latency of an append. So it is exact after the process is killed, and may be stale, torn or missing after a power
-// loss. A truncation need not lower it, because that seals the segment.
+// Append writes the tail watermark after syncing the segment and before returning, but never syncs the tail watermark, because a
+// second sync would double the latency of an append. So the tail watermark is exact after the process is killed, but may be
+// stale, torn or missing after a power loss. A truncation need not lower the tail watermark, because a truncation seals the
+// segment.
 type tailWatermark struct {
 	segment     uint64
 	index, term uint64
@@ -26,11 +28,12 @@ func (t tailWatermark) encode(at checksumSeed) []byte {
 	return at.seal(b)
 }
 
-// raiseToTail returns m, raised to the log's tail watermark unless that is unreadable or its segment has been sealed.
+// raiseToTail returns m, raised to the log's tail watermark. A tail watermark that is unreadable or belongs to a sealed segment
+// is ignored.
 func (l *Log) raiseToTail(m watermark) watermark {
 	path := l.path(disk.Tail)
 	b, err := readFile(l.s.fs, path)
-	if isNotExist(err) || (err == nil && len(b) == 0) { // nothing was appended, or a power loss undid it
+	if isNotExist(err) || (err == nil && len(b) == 0) { // nothing was appended, or a power loss undid the write
 		return m
 	}
 	if err == nil {
@@ -44,12 +47,12 @@ func (l *Log) raiseToTail(m watermark) watermark {
 		return m
 	}
 	if m.exceeds(t.index, t.term) {
-		return m // the tail watermark is not synced, so it can be the older one
+		return m // the tail watermark is never synced, so it can be older than m
 	}
 	// Once the segment is sealed, a truncation may have removed the entry, and the tail watermark proves nothing.
 	g := l.list.unsealed()
 	stillUnsealed := g != nil && g.number == t.segment
-	// The list has every segment before its first append, so a higher number means that the list was lost.
+	// A segment is added to the list before its first append, so a number above list.created means that the list was lost.
 	listLost := t.segment > l.list.created
 	if stillUnsealed || listLost {
 		m.index = t.index

@@ -7,9 +7,9 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// TruncateBefore removes the entries below index i. It syncs only if the log becomes empty. Otherwise some entries may
-// reappear after a crash, contiguous with the others. The collector deletes the segments once the State has applied
-// their entries and does not need their payloads.
+// TruncateBefore removes the entries below index i. It syncs only if the log becomes empty. Otherwise some removed entries may
+// reappear after a crash, contiguous with the rest of the log. The collector deletes a segment later, once the State has applied
+// the segment's entries and no longer needs the payloads there.
 func (l *Log) TruncateBefore(i uint64) error {
 	done, err := l.writable()
 	if err != nil {
@@ -20,20 +20,20 @@ func (l *Log) TruncateBefore(i uint64) error {
 	case l.last == 0 || i <= l.list.first:
 		// No entry is below i.
 	case i > l.last:
-		// The log becomes empty and may restart at any index, so the old entries must not reappear. Cutting after the
-		// last entry keeps every segment that has one, because the State may point into them.
+		// The log becomes empty and may restart at any index, so the old entries must not reappear. Cutting after the last entry
+		// keeps every nonempty segment, because the State may point into these segments.
 		l.truncateTail(l.last+1, Entry{})
 	default:
 		l.mu.Lock()
 		defer l.mu.Unlock()
-		// The next write of the segment list makes this durable.
+		// The next write of the segment list makes the truncation durable.
 		l.list.setFirst(i)
 		l.recent.truncateBefore(i)
 	}
 	return nil
 }
 
-// DeleteBefore is TruncateBefore for a log without a State. It also deletes the segments.
+// DeleteBefore is like TruncateBefore, but also deletes the retired segments. Use it only for a log without a State.
 func (l *Log) DeleteBefore(i uint64) error {
 	if err := l.TruncateBefore(i); err != nil {
 		return err
@@ -64,7 +64,8 @@ func (l *Log) deleteSegments(obsolete func(*segment) bool) {
 	}
 }
 
-// TruncateFrom removes the entries from index i on, and returns when that is synced. None of them may have been applied.
+// TruncateFrom removes the entries from index i on, and returns after the sync. None of the removed entries may have been
+// applied.
 func (l *Log) TruncateFrom(i uint64) error {
 	done, err := l.writable()
 	if err != nil {
@@ -81,7 +82,7 @@ func (l *Log) TruncateFrom(i uint64) error {
 			return err
 		}
 	}
-	// The cut stops at the first index, because the State may point into the entries before it.
+	// Do not cut below the log's first index, because the State may point into the earlier entries.
 	l.truncateTail(max(i, l.list.first), last)
 	return nil
 }
@@ -89,9 +90,10 @@ func (l *Log) TruncateFrom(i uint64) error {
 // truncateTail durably removes the entries from index i on from the segments, and makes last the log's last entry. If
 // last is zero the log becomes empty, and all remaining segments are retired.
 func (l *Log) truncateTail(i uint64, last Entry) {
-	// Lower the watermark first. Otherwise a crash could leave the log below it, which Open reports as damage.
+	// Lower the watermark first. Otherwise a crash could leave the log below the watermark, which Open reports as damage.
 	l.lowerWatermark(last.Index, last.Term)
-	// The records stay in the file. Only for a sealed segment does the list record where the valid ones end.
+	// The removed records stay in the file. Seal the segment, because the list records the end of the valid records only for a
+	// sealed segment.
 	l.sealSegment()
 	l.mu.Lock()
 	removed := l.list.cut(i)
@@ -123,34 +125,36 @@ func (l *Log) lowerWatermark(index, term uint64) {
 	disk.Point(l.s.cfg.FS, "truncate.marked")
 }
 
-// watermark returns the highest watermark that may be written now.
+// watermark returns the highest watermark that may be written for the log at this moment.
 func (l *Log) watermark() watermark {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
 	m := l.watermarkLimit
-	// During a Reseed the generations differ. The term then belongs to the old one, and is about to be discarded.
+	// The generations differ during a Reseed. l.hard.term then belongs to the old generation, and is about to be discarded.
 	if m.generation == l.hard.generation {
 		m.current = max(m.current, l.hard.term)
 	}
 	return m
 }
 
-// Damage returns a *DamagedError if the log has lost synced entries, payloads or votes, and nil otherwise. Unless
-// the error has PayloadsOnly set, the replica must not vote or campaign until Reseed, and every other write returns the
-// same error. It does not block.
+// Damage returns a *DamagedError if the log has lost synced entries, payloads or votes, and nil otherwise. Unless the error has
+// PayloadsOnly set, the replica must not vote or campaign until Reseed, and all writes other than Reseed and Discard return the
+// same error. Damage does not block.
 func (l *Log) Damage() error {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
 	return cmp.Or(l.damage, l.payloadDamage)
 }
 
-// Reseed durably increments the generation and discards the segments, term, vote, watermark and damage. It also empties
-// the group's State if that refers to payloads, because the pointers would dangle. No commit may run concurrently, and
-// the group's Iters must be closed. Reseed closes its Exports.
+// Reseed resets the replica, so that it can rejoin its group as a new member. Reseed durably increments the generation, and
+// discards the segments, term, vote, watermark and damage. If the group's State refers to payloads, the State is emptied too,
+// because the pointers would dangle.
+//
+// No commit may run concurrently, and the group's Iters must be closed. Reseed closes the group's Exports.
 func (l *Log) Reseed() error { return l.nextGeneration(false) }
 
-// Discard is like Reseed, but always empties the State, so that only the generation remains of the group. If a crash
-// interrupts it, the result may be that of Reseed.
+// Discard is like Reseed, but always empties the State, so that nothing of the group remains except the generation. If a crash
+// interrupts Discard, the result may be the same as after Reseed.
 func (l *Log) Discard() error { return l.nextGeneration(true) }
 
 func (l *Log) nextGeneration(emptyState bool) error {
@@ -173,14 +177,14 @@ func (l *Log) nextGeneration(emptyState bool) error {
 	return l.startGeneration(generation, emptyState)
 }
 
-// startGeneration empties the log and resets the hard state. It empties the State if that depends on the log, or if
-// emptyState is set. The hard state is written last, so Open repeats this until it has completed.
+// startGeneration empties the log and resets the hard state. The State is emptied too if it refers to payloads, or if emptyState
+// is set. The hard state is written last, so after a crash Open calls startGeneration again.
 func (l *Log) startGeneration(generation uint64, emptyState bool) error {
 	st, err := l.s.state(l.group)
 	if err != nil {
 		return err
 	}
-	// The state goes first, so that no durable reference outlives its segment.
+	// Discard the state first, so that no durable reference outlives its segment.
 	if err := st.discard(emptyState); err != nil {
 		return err
 	}
@@ -194,7 +198,7 @@ func (l *Log) startGeneration(generation uint64, emptyState bool) error {
 	l.watermarkLimit = watermark{generation: generation}
 	l.mu.Unlock()
 	l.writeList(nil)
-	// The files are found in the directory, because a damaged log may have no list of its segments.
+	// List the directory to find the files, because a damaged log may have no segment list.
 	dir := l.s.path(disk.LogDir)
 	names, err := l.s.fs.List(dir)
 	l.s.fail("cannot write log", err)

@@ -15,8 +15,8 @@ const manifestPrefix = "MANIFEST-"
 
 func isManifest(base string) bool { return strings.HasPrefix(base, manifestPrefix) }
 
-// verifyManifest rejects a manifest that has lost synced data. Pebble reads a manifest only up to the first damaged
-// record, so it would silently revert to an old version and delete the newer tables.
+// verifyManifest returns an error if the manifest in dir has lost data that was synced according to m. Pebble reads a manifest
+// only up to the first damaged record, and would silently revert to an old version of the database and delete the newer tables.
 func verifyManifest(fs vfs.FS, dir string, m manifestWatermark) error {
 	name, err := currentManifest(fs, dir)
 	if err != nil {
@@ -27,7 +27,7 @@ func verifyManifest(fs vfs.FS, dir string, m manifestWatermark) error {
 		if manifestNumber(name) < manifestNumber(m.name) {
 			return fmt.Errorf("%s is older than %s, which was in use before", path, m.name)
 		}
-		return nil // created after the last watermark
+		return nil // the manifest was created after the last update of the watermarks
 	}
 	f, err := fs.Open(path)
 	if err != nil {
@@ -46,7 +46,7 @@ const recordPadding = 6
 // readRecords verifies that the first size bytes consist of complete records.
 func readRecords(f io.Reader, size int64) error {
 	r := dbrecord.NewReader(f, 0)
-	// whole is the end of the last complete record. The synced length may include padding after it.
+	// whole is the end of the last complete record. The synced length may include padding after that record.
 	for whole := int64(0); whole+recordPadding < size; whole = r.Offset() {
 		rec, err := r.Next()
 		if err == nil {

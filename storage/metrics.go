@@ -10,12 +10,12 @@ const metricPrefix = "posthouse_storage_"
 
 var diskBuckets = prometheus.ExponentialBuckets(50e-6, 2, 18) // 50 us to 6.5 s
 
-// metrics holds the Store's counters. Their labels are bounded: the log or the state, or a file class.
+// metrics holds the Store's Prometheus metrics. Label values come from fixed sets: "log" or "state", or a file class.
 type metrics struct {
 	all        []prometheus.Collector // the collectors behind the fields below
 	registered []prometheus.Collector
 
-	byClass              []prometheus.Observer // fsync durations
+	byClass              []prometheus.Observer // fsync durations, indexed by disk.Class
 	append, apply        prometheus.Observer
 	logBytes, stateBytes prometheus.Counter
 	stalls               prometheus.Counter

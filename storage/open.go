@@ -13,12 +13,12 @@ import (
 	"golang.org/x/time/rate"
 )
 
-// Open opens a data directory, and initializes it if it is empty. It verifies every Raft log, so it can take a
-// while. It does not read the segments that have left the log, which hold the backlog.
+// Open opens a data directory, and initializes the directory if it is empty. Open verifies every Raft log, which can take a
+// while, but does not read the retired segments, which hold the backlog.
 //
-// On a full disk it logs that and waits for space until ctx is done. The directory then stays locked until space
-// appears or the process exits. Open returns a *CorruptError for damaged files, ErrLocked for a directory in use, and
-// ErrIdentity for one that belongs to another node.
+// On a full disk, Open logs the problem and waits for space until ctx is done. The directory then stays locked until space
+// appears or the process exits. Open returns a *CorruptError for damaged files, ErrLocked for a directory in use, and ErrIdentity
+// for a directory that belongs to another node.
 func Open(ctx context.Context, cfg Config) (*Store, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, fmt.Errorf("storage: %w", err)
@@ -33,8 +33,9 @@ func Open(ctx context.Context, cfg Config) (*Store, error) {
 		cfg.Reserve = -1 // the overlay would keep the reserve file in memory
 	}
 	s := newStore(cfg, volume)
-	// A write to a full or failed disk cannot be interrupted, so another goroutine does the work. If Open stops
-	// waiting, that goroutine closes the Store. opened is unbuffered, so exactly one of the two owns the result.
+	// A write to a full or failed disk cannot be interrupted, so another goroutine does the work. If Open stops waiting, that
+	// goroutine closes the Store. The channel opened is unbuffered, so either Open or the goroutine owns the Store, but never
+	// both.
 	opened := make(chan error)
 	abandoned := make(chan struct{})
 	go func() {
@@ -108,7 +109,7 @@ func (s *Store) open() error {
 	if err := s.lockDirectory(); err != nil {
 		return err
 	}
-	// With Config.Restore this empties the directory. Without it, an unfinished restore is an error.
+	// With Config.Restore, prepareRestore empties the directory. Otherwise an unfinished restore is an error.
 	if err := s.prepareRestore(); err != nil {
 		return err
 	}
@@ -117,7 +118,7 @@ func (s *Store) open() error {
 	if err := s.loadIdentity(); err != nil {
 		return err
 	}
-	// The staged files may have filled the disk, so they go before the steps that need space.
+	// The staged files may have filled the disk, so remove them before the steps that need space.
 	if err := s.emptyStaging(); err != nil {
 		return err
 	}
@@ -135,7 +136,7 @@ func (s *Store) open() error {
 	if err := s.loadLogs(); err != nil {
 		return err
 	}
-	// The new epoch is synced before the caller can show it to a peer.
+	// Sync the new epoch before the caller can send it to a peer.
 	s.identity.start(Now())
 	if err := s.identity.write(s.fs, s.cfg.Dir); err != nil {
 		return err
@@ -143,13 +144,14 @@ func (s *Store) open() error {
 	if err := s.metrics.register(s.cfg.Registerer, s); err != nil {
 		return err
 	}
-	// A dry run is not a replica that others rely on, and its files move into memory when they are written.
+	// A dry run does not watch for missing files (see presence.go), because no other node relies on the replica, and because the
+	// overlay moves a file into memory when the file is written.
 	if !s.cfg.DryRun {
 		if err := s.watchPresence(); err != nil {
 			return err
 		}
 	}
-	// From here on, corruption terminates the process. Until now a background job of Pebble could only record it.
+	// From here on, corruption terminates the process. Corruption that a background job of Pebble found earlier is in s.openErr.
 	s.fs.armed.Store(true)
 	if c := s.openErr.Load(); c != nil {
 		return c
@@ -187,8 +189,8 @@ func (s *Store) lockDirectory() error {
 	return nil
 }
 
-// makeDirectory creates dir and its parents, and syncs their directory entries. It syncs the entry of dir even if dir
-// exists, because an earlier process may have crashed before doing so.
+// makeDirectory creates dir and any missing parents, and syncs the directory entries. The entry of dir is synced even if dir
+// exists, because an earlier process may have crashed before the sync.
 func (s *Store) makeDirectory(dir string) error {
 	parent := s.fs.PathDir(dir)
 	if parent == dir {
@@ -211,8 +213,8 @@ func (s *Store) makeDirectory(dir string) error {
 	return nil
 }
 
-// loadIdentity reads the directory's identity, or creates one. The identity is written first, marked incomplete, and
-// completed once everything else exists. So data files without an identity indicate damage, and are never overwritten.
+// loadIdentity reads or creates the directory's identity. In a new directory the identity is written first, and is marked
+// complete once everything else exists. So data files without an identity indicate damage, and are never overwritten.
 func (s *Store) loadIdentity() error {
 	id, err := readIdentity(s.fs, s.cfg.Dir)
 	switch {

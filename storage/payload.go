@@ -12,14 +12,15 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// Pointer identifies a payload: a range of bytes in the Data of an applied log entry. It is the same on every replica,
-// and stays valid after the entry has left the log, for as long as a key refers to it (see Batch.SetReference).
+// Pointer identifies a payload: a range of bytes in the Data of an applied log entry. A State stores the Pointer instead of a
+// second copy of the bytes. A Pointer is the same on every replica, and stays valid after the entry has left the log, for as long
+// as a key refers to the payload (see Batch.SetReference).
 //
-// Where the bytes are is local to a replica. They stay in their segment, unless the collector has moved them into the
-// state database or they arrived there with a snapshot.
+// The location of the bytes can differ between replicas. A payload stays in its segment, unless the collector has moved the
+// payload into the state database, or the payload was imported with a Raft snapshot.
 type Pointer struct {
-	Index    uint64 // of the entry
-	Offset   uint32 // in the entry's Data
+	Index    uint64 // index of the entry
+	Offset   uint32 // byte offset in Entry.Data
 	Length   uint32
 	Checksum uint32 // CRC-32C of the payload
 }
@@ -40,8 +41,8 @@ func (p Pointer) Append(b []byte) []byte {
 	return binary.BigEndian.AppendUint32(b, p.Checksum)
 }
 
-// CutPointer splits a stored value that Batch.SetReference has written into the pointer and the caller's value, which
-// aliases stored. The error wraps ErrCorrupt.
+// CutPointer splits a value that Batch.SetReference has stored into the pointer and the caller's value. The returned value
+// aliases stored. Any error wraps ErrCorrupt.
 func CutPointer(stored []byte) (p Pointer, value []byte, err error) {
 	r := reader{b: stored}
 	p = Pointer{Index: r.uvarint(), Offset: uint32(r.uvarint()), Length: uint32(r.uvarint()), Checksum: r.uint32()}
@@ -55,11 +56,11 @@ func (p Pointer) matches(payload []byte) bool {
 	return len(payload) == int(p.Length) && checksum(payload) == p.Checksum
 }
 
-// ReadPayloads reads payloads and verifies their checksums. The caller owns the results, and neighbors may share an
-// allocation. It reads fastest if the pointers ascend.
+// ReadPayloads reads payloads and verifies the checksums. The caller owns the results, and adjacent results may share an
+// allocation. Reading is fastest if the pointers ascend.
 //
-// A result is nil only if the last key that referred to the payload has been deleted, which can happen at any time
-// after the caller has read the pointer. A payload that is needed but damaged or missing terminates the process.
+// A result is nil only if the last reference to the payload has been deleted, which can happen at any time after the caller has
+// read the pointer. If a payload that still has a reference is damaged or missing, the process terminates.
 func (st *State) ReadPayloads(pointers []Pointer) ([][]byte, error) {
 	leave, err := st.s.enter()
 	if err != nil {
@@ -77,7 +78,7 @@ func (st *State) readPayloads(view pebble.Reader, pointers []Pointer) [][]byte {
 	for i := 0; i < len(pointers); {
 		n, err := r.read(pointers[i:], payloads[i:])
 		if err != nil {
-			// The first n payloads were read, and the error concerns the next one.
+			// The first n payloads were read, and the error concerns pointers[i+n].
 			payloads[i+n] = st.retryPayload(view, pointers[i+n])
 			n++
 		}
@@ -86,26 +87,26 @@ func (st *State) readPayloads(view pebble.Reader, pointers []Pointer) [][]byte {
 	return payloads
 }
 
-// retryPayload handles a payload that was not where it was expected. Reads pin nothing, so the collector may have moved
-// or deleted it, or an import may have replaced the state. Otherwise it is lost.
+// retryPayload reads a payload again after a failed read. Reads do not pin segments, so the collector may have moved or deleted
+// the payload, or an import may have replaced the state. If a live payload still cannot be read, the process terminates.
 func (st *State) retryPayload(view pebble.Reader, p Pointer) []byte {
-	st.mu.Lock() // excludes an import that is about to finish
+	st.mu.Lock() // keeps an import from replacing the state meanwhile
 	defer st.mu.Unlock()
 	r := payloadReader{st: st, view: view}
 	defer r.close()
 	var payload [1][]byte
 	_, err := r.read([]Pointer{p}, payload[:])
 	if _, listed := st.log.segmentOf(p.Index); err != nil && !listed {
-		// The collector may have deleted the segment during this attempt. It moves the live payloads first, so one more
-		// attempt finds them in the state database.
+		// The collector may have deleted the segment during this attempt. The collector moves the live payloads first, so another
+		// attempt finds a live payload in the state database.
 		r.close()
 		_, err = r.read([]Pointer{p}, payload[:])
 	}
-	// A payload without a reference may be gone, and the result is then nil. Only the loss of a live one is corruption.
+	// A payload without a reference may be gone, and the result is then nil. Only the loss of a live payload is corruption.
 	if err == nil || !slices.Contains(st.readWindow(view, p.Index, p.Index).live, p) {
 		return payload[0]
 	}
-	// Blame the place that the last attempt read, because the remedies differ.
+	// Report the damage where the last attempt read, because a segment and the state database have different remedies.
 	c := &CorruptError{Path: st.s.path(disk.StateDir), Remedy: remedyState, Err: err}
 	if r.segment.number != 0 {
 		c = st.log.segmentError(r.segment, err)
@@ -114,8 +115,8 @@ func (st *State) retryPayload(view pebble.Reader, p Pointer) []byte {
 	return nil
 }
 
-// payloadReader reads payloads, and keeps the last segment open. That needs no cache of open files, and a segment can
-// be deleted at any time.
+// payloadReader reads payloads for a single call, and keeps only the most recently used segment open. So no cache of open files
+// is needed, and a segment can be deleted at any time.
 type payloadReader struct {
 	st   *State
 	view pebble.Reader
@@ -123,22 +124,24 @@ type payloadReader struct {
 	segment   segment // zero while reading from the state database
 	file      vfs.File
 	table     []byte // part of a retired segment's offset table
-	tableFrom uint64 // the index of the entry that table starts with
+	tableFrom uint64 // the index of the entry whose offset is first in table
 }
 
 const (
 	// maxReadGap is the largest distance between two payloads that one read covers. Copying that many bytes costs less
 	// than another system call.
 	maxReadGap = 4 << 10
-	// maxReadWaste bounds the sum of the gaps in one read, and so its temporary memory.
+	// maxReadWaste limits the sum of the gaps in one read, and so the temporary memory that the read needs.
 	maxReadWaste = 256 << 10
-	// maxRetainedGap is the largest average gap that stays in the allocation which the caller retains.
+	// maxRetainedGap is the largest average gap, in bytes, at which the payloads are returned in the read buffer. With larger
+	// gaps the payloads are copied, so that the caller does not retain the gaps.
 	maxRetainedGap = 160
-	// tableReadEntries is how many offsets are read from a table at a time.
+	// tableReadEntries is how many offsets are read from a segment's offset table at a time.
 	tableReadEntries = 256
 )
 
-// read reads at least the first payload, or fails. It returns the number of payloads that it has stored in out.
+// read reads one or more payloads from the start of pointers, and returns the number of payloads stored in out. An error concerns
+// pointers[n].
 func (r *payloadReader) read(pointers []Pointer, out [][]byte) (n int, err error) {
 	p := pointers[0]
 	if p.Length == 0 {
@@ -150,16 +153,17 @@ func (r *payloadReader) read(pointers []Pointer, out [][]byte) (n int, err error
 	} else if err == nil {
 		n, err = r.readMoved(p, out)
 	}
-	// Missing or invalid data can result from a race, which the caller resolves. An I/O error cannot.
+	// Missing or invalid data can result from a race, which retryPayload resolves. An I/O error cannot, and is fatal.
 	if err != nil && !isDamage(err) {
 		r.st.s.fatal("cannot read log", err)
 	}
 	return n, err
 }
 
-// open opens the segment that holds the payloads of the entry at index, if there is one.
+// open opens the segment that holds the payloads of the entry at index. If no segment does, r.file is nil afterwards.
 func (r *payloadReader) open(index uint64) (err error) {
-	// The log's entries up to an imported snapshot were never applied here, and may even be uncommitted.
+	// Ignore segments up to the index of an imported snapshot. This replica never applied these entries, which may even be
+	// uncommitted.
 	restored, _ := r.st.Restored()
 	if r.file != nil && index > restored.Index && index >= r.segment.first && index <= r.segment.last {
 		return nil // the open segment has the entry
@@ -183,7 +187,7 @@ func (r *payloadReader) close() {
 	r.table = nil
 }
 
-// readSegment reads the first payload, and those that follow it closely, with one system call.
+// readSegment reads the first payload, and the payloads that follow closely in the file, with one system call.
 func (r *payloadReader) readSegment(pointers []Pointer, out [][]byte) (n int, err error) {
 	start, err := r.position(pointers[0])
 	if err != nil {
@@ -199,7 +203,7 @@ func (r *payloadReader) readSegment(pointers []Pointer, out [][]byte) (n int, er
 		at, err := r.position(p)
 		gap := at - end
 		isNearby := gap >= 0 && gap <= maxReadGap && waste+gap <= maxReadWaste
-		// This payload starts the next read, which also reports the error. The first payload always passes.
+		// Leave this payload to the next read, which also reports any error. The condition is never true for the first payload.
 		if err != nil || !isNearby {
 			break
 		}
@@ -234,14 +238,14 @@ func pack(payloads [][]byte) {
 	}
 }
 
-// position returns the position of a payload in the open segment.
+// position returns the file offset of a payload in the open segment.
 func (r *payloadReader) position(p Pointer) (int64, error) {
 	g := &r.segment
 	within := recordHeaderLen + int64(p.Offset) // from the start of the entry's record
 	if !g.retired() {
 		return int64(g.offsets[p.Index-g.first]) + within, nil
 	}
-	// A retired segment has no offsets in memory, so they are read from its table, several at a time.
+	// A retired segment has no offsets in memory, so read a batch of offsets from the table in the file.
 	haveOffset := p.Index >= r.tableFrom && p.Index < r.tableFrom+uint64(len(r.table)/offsetLen)
 	if !haveOffset {
 		table := make([]byte, offsetLen*min(g.last+1-p.Index, tableReadEntries))

@@ -12,13 +12,14 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// Writes to open files go on succeeding after the files or their directory were deleted, replaced or unmounted, although a
-// restart will not find them. They must not count as a copy (G1), so the Store checks that its path still leads to its files.
+// Writes to an open file keep succeeding after the file or its directory was deleted, replaced or unmounted, although a restart
+// will not find the data. Such writes must not count towards a quorum (G1). So the Store checks once per Config.SpaceInterval
+// that each path still leads to the same file.
 
 // lockFile is the name of the file that pebble.LockDirectory creates.
 const lockFile = "LOCK"
 
-// fileID tells files apart. It is zero on a file system without inodes.
+// fileID identifies a file regardless of its path. The ID is zero on a file system without inodes.
 type fileID struct{ device, inode uint64 }
 
 func identify(fs vfs.FS, path string) (fileID, error) {
@@ -35,8 +36,8 @@ func identify(fs vfs.FS, path string) (fileID, error) {
 // watchPresence starts a goroutine that terminates the process once the data directory, or a file that a restart needs,
 // is no longer at its path.
 func (s *Store) watchPresence() error {
-	// The Store never replaces these. It keeps the files open, so no other file can get their inodes. Pebble's lock file
-	// stands for the contents of the state directory; the scrub finds a single missing table.
+	// The Store never replaces these files and directories, and keeps the files open, so no other file can reuse the inodes.
+	// Pebble's lock file represents the contents of the state directory; a single missing table is left to the scrub.
 	known := map[string]fileID{}
 	stateLock := s.fs.PathJoin(disk.StateDir, lockFile)
 	for _, name := range []string{lockFile, disk.LogDir, disk.StateDir, stateLock, disk.Votes, disk.Watermarks} {
@@ -48,7 +49,7 @@ func (s *Store) watchPresence() error {
 	}
 	check := func() {
 		for path, want := range known {
-			// Another error, such as a lack of memory, says nothing about the file.
+			// Any other error, such as a lack of memory, says nothing about the file.
 			id, err := identify(s.space.fs, path)
 			if errors.Is(err, iofs.ErrNotExist) || (err == nil && id != want) {
 				s.failMissing(path)
@@ -77,7 +78,7 @@ func (s *Store) checkLogFiles() {
 		return isNotExist(err)
 	}
 	for _, l := range s.openLogs() {
-		// An empty segment may have no file after a crash, and may not be in the list's file yet.
+		// Skip empty segments. An empty segment may have no file after a crash, and may not be in the segment list on disk yet.
 		segments := slices.DeleteFunc(l.segments(), func(g segment) bool { return g.empty() })
 		if len(segments) > 0 && isMissing(l, disk.SegmentList) {
 			s.failMissing(l.path(disk.SegmentList))
@@ -86,7 +87,7 @@ func (s *Store) checkLogFiles() {
 			if !isMissing(l, segmentSuffix(g.number)) {
 				continue
 			}
-			// The log may have deleted the segment itself, which it does only after removing the segment from the list.
+			// The Log may have deleted the file on purpose. In that case the segment was removed from the list first.
 			if now, _ := l.segmentOf(g.first); now.number == g.number {
 				s.failMissing(l.segmentPath(g.number))
 			}
@@ -94,8 +95,8 @@ func (s *Store) checkLogFiles() {
 	}
 }
 
-// failMissing terminates the process because path is gone, unless the Store is closing. It writes no damage record, so
-// that the operator can still put the file back.
+// failMissing terminates the process because path is gone, unless the Store is closing. No damage record is written, so that the
+// operator can still put the file back.
 func (s *Store) failMissing(path string) {
 	if !s.closing.Load() {
 		s.fatal("disk failure", fmt.Errorf("%s was deleted, replaced or unmounted while the node was running; put it back and "+

@@ -2,7 +2,7 @@ package storage
 
 import "encoding/binary"
 
-// reader decodes fields from a byte slice. Its error is sticky, and later reads return zero values.
+// reader decodes fields from a byte slice. After the first error, err stays set and all reads return zero values.
 type reader struct {
 	b   []byte
 	err error

@@ -11,11 +11,12 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 )
 
-// Pebble compacts L0 only when enough tables overlap. With few writes that does not happen, and up to a whole L0 of
-// deleted keys stays on disk. So the Store compacts recently deleted ranges itself if they still take up space.
+// Pebble compacts L0 only when enough tables overlap. A node with few writes never reaches that threshold, so up to a whole L0 of
+// deleted keys would stay on disk. The Store therefore compacts recently deleted ranges explicitly, if the ranges still take up
+// space.
 const (
-	reclaimInterval  = 3 * time.Second // longer than FlushDelayDeleteRange, and than a snapshot of the collector lasts
-	maxTrackedRanges = 64              // if there are more ranges, each one is small
+	reclaimInterval  = 3 * time.Second // longer than FlushDelayDeleteRange and the lifetime of the collector's snapshot
+	maxTrackedRanges = 64              // further ranges are ignored, because with that many ranges each is small
 )
 
 // deletions tracks the recently deleted ranges of the state database.
@@ -57,13 +58,13 @@ func (s *Store) reclaimLoop() {
 		if err := compactRanges(s.ctx, s.stateDB, ranges, minBytes); err != nil && s.ctx.Err() == nil {
 			s.cfg.Logger.Warn("cannot compact deleted data; its disk space will be reclaimed later", errAttr(err))
 		}
-		// These ranges wait for the next tick. Until their deletions are flushed and the collector's snapshot is
-		// closed, a compaction would free little.
+		// Compact these ranges only at the next tick. A compaction would free little until the deletions are flushed and the
+		// collector's snapshot is closed.
 		ranges = s.deleted.take()
 	})
 }
 
-// compactRanges compacts the ranges if together they take at least minBytes on disk.
+// compactRanges compacts the ranges if their total size on disk is at least minBytes.
 func compactRanges(ctx context.Context, db *pebble.DB, ranges []pebble.KeyRange, minBytes int64) error {
 	var total int64
 	for _, r := range ranges {

@@ -13,24 +13,29 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// A reference is a key whose value starts with a Pointer. A payload is live while a reference to it exists.
+// A reference is a key whose value starts with a Pointer. A payload is live while a reference to the payload exists. The last
+// eight bytes of a reference's key are its number, and the bytes before the number name its series.
 //
-// References are deleted by key range, without being read, so a reference count would cost a read and a write for each
-// of them. Instead each entry has one summary, which lists the key ranges of the references that were created for it.
-// Reading those ranges yields the entry's live payloads. If they have all been deleted, that takes one seek per range.
+// References are deleted by key range, without being read, so reference counting would add a read and a write for each deleted
+// reference. Instead each entry has one summary, which lists the key ranges of the references that were created for the entry.
+// Reading these ranges yields the entry's live payloads. If all the references have been deleted, that takes one seek per range.
 //
 //	summary:  version 1 | references | their payload bytes | for each series: length, series, first number, last number
 //
-// All numbers are uvarints. A series is a key without its last eight bytes, which are the number.
+// All numbers in a summary are uvarints.
 //
-// A later entry that copies references writes a supplement: one more summary of the same entry, for a single series. Its key
-// ends with the later entry's index and the series.
+// For example, an entry has three payloads. Series A refers to all three with the numbers 100 to 102, and series B refers to two
+// with the numbers 7 and 8. The summary lists 5 references, A 100-102 and B 7-8. After all references but B 8 are deleted,
+// reading the two ranges finds only B 8, so one payload is live.
+//
+// A later entry that copies references (Batch.CopyReference) writes a supplement: an additional summary of the original entry,
+// for a single series. A supplement's key ends with the later entry's index and the series.
 const seriesSuffixLen = 8
 
-// numberRange is an inclusive range of numbers within a series.
+// numberRange is an inclusive range of numbers within a series, or of entry indexes.
 type numberRange struct{ first, last uint64 }
 
-// union returns the smallest range that includes both. The zero value is empty.
+// union returns the smallest range that includes r and o. The zero value is the empty range.
 func (r numberRange) union(o numberRange) numberRange {
 	if r == (numberRange{}) || o == (numberRange{}) {
 		return cmp.Or(r, o)
@@ -41,7 +46,7 @@ func (r numberRange) union(o numberRange) numberRange {
 // summary describes the references to the payloads of one or more entries.
 type summary struct {
 	references, bytes uint64
-	runs              map[string]*numberRange // by series
+	runs              map[string]*numberRange // the range of the references' numbers, by series
 }
 
 func (s *summary) addRun(series []byte, first, last uint64) {
@@ -87,33 +92,33 @@ func (s *summary) merge(b []byte) error {
 	return r.err
 }
 
-// A window ends with the entry at which its summaries reach one of these limits. They bound the memory for its pointers
-// and payloads.
+// A window ends with the entry at which the merged summaries reach either limit. The limits bound the memory that the window's
+// pointers and payloads take.
 const (
 	windowReferences = 16 << 10
 	windowBytes      = 1 << 20
 )
 
-// window describes the payloads of a range of entries.
+// window describes the live payloads of a range of entries that is small enough to process in memory.
 type window struct {
 	first, last uint64
-	summaries   [][]byte        // their keys, in order
-	emptySeries map[string]bool // those without a live reference to these entries
-	live        []Pointer       // in order, each once
-	weight      int64           // of the live references
-	size        int64           // the weight of live, which counts a payload with several references once
+	summaries   [][]byte        // the keys of the entries' summaries, in order
+	emptySeries map[string]bool // true for each series that no longer refers to these entries
+	live        []Pointer       // the live payloads, sorted and without duplicates
+	weight      int64           // total Pointer.weight of the remaining references
+	size        int64           // like weight, but a payload with several references counts once
 	intact      bool            // no reference has been deleted
 }
 
-// weight returns about what a payload takes in the state database.
+// weight estimates the bytes that the payload would take in the state database.
 func (p Pointer) weight() int64 { return int64(p.Length) + 32 }
 
 func comparePointers(a, b Pointer) int {
 	return cmp.Or(cmp.Compare(a.Index, b.Index), cmp.Compare(a.Offset, b.Offset))
 }
 
-// readCurrentWindow is readWindow for the current state. It reads a snapshot, because it would otherwise miss a payload
-// whose reference is copied and then deleted between two of its reads.
+// readCurrentWindow calls readWindow on a snapshot of the current state. Without the snapshot, readWindow could miss a payload
+// whose reference is copied and then deleted between two reads.
 func (st *State) readCurrentWindow(first, last uint64) window {
 	view := st.s.stateDB.NewSnapshot()
 	w := st.readWindow(view, first, last)
@@ -121,8 +126,8 @@ func (st *State) readCurrentWindow(first, last uint64) window {
 	return w
 }
 
-// readWindow finds the live payloads of the entries from first on. The window ends at last or earlier. view must not change
-// meanwhile.
+// readWindow finds the live payloads of the entries from first on. The window ends at last, or earlier if it reaches
+// windowReferences or windowBytes. view must not change during the call.
 func (st *State) readWindow(view pebble.Reader, first, last uint64) window {
 	w := window{first: first, last: last, emptySeries: map[string]bool{}}
 	// First merge the summaries, which gives one range of keys for each series.
@@ -163,7 +168,8 @@ func (st *State) readWindow(view pebble.Reader, first, last uint64) window {
 		}
 	}
 	st.check(errors.Join(err, it.Close()))
-	// Until it is compacted, w.live has one element per reference, so it can be compared with the number created.
+	// Before duplicates are removed, w.live has one element per remaining reference. Compare that with the number of references
+	// created.
 	w.intact = uint64(len(w.live)) == all.references
 	slices.SortFunc(w.live, comparePointers)
 	w.live = slices.Compact(w.live)
@@ -173,7 +179,7 @@ func (st *State) readWindow(view pebble.Reader, first, last uint64) window {
 	return w
 }
 
-// scan calls fn for the keys of the state database in [lower, upper) until it returns false. Any error is fatal.
+// scan calls fn for each key of the state database in [lower, upper), until fn returns false. Any error is fatal.
 func (st *State) scan(view pebble.Reader, lower, upper []byte, fn func(key, value []byte) (more bool, err error)) {
 	it, err := view.NewIter(&pebble.IterOptions{LowerBound: lower, UpperBound: upper})
 	st.s.fail("cannot read state", err)

@@ -10,8 +10,8 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// A restore fills an empty directory in many steps. A marker file is synced before the first step and removed after the
-// last, and only another restore opens a directory that has it.
+// A restore fills an empty directory in many steps, so a crash can leave the directory incomplete. A marker file is therefore
+// synced before the first step and removed after the last. While the marker exists, only another restore can open the directory.
 
 var (
 	// ErrNotEmpty is returned if a restore would overwrite files.
@@ -21,23 +21,25 @@ var (
 	ErrRestoreIncomplete = errors.New("the restore from a backup was interrupted")
 )
 
-// emptyDirectoryFiles may exist in a directory that counts as empty.
+// emptyDirectoryFiles lists the files that may exist in a directory that counts as empty.
 var emptyDirectoryFiles = []string{lockFile, "lost+found", disk.Restoring + disk.Temporary}
 
-// CheckRestore returns the error with which Open would refuse to restore into cfg.Dir, except for ErrLocked. It returns
-// ErrNoSpace if the disk would be at SpaceFull with size more bytes. It writes nothing.
+// CheckRestore returns the error with which Open would refuse to restore into cfg.Dir, except for ErrLocked. The error is
+// ErrNoSpace if writing size bytes would bring the disk to SpaceFull. CheckRestore writes nothing.
 func CheckRestore(cfg Config, size int64) error {
 	cfg = cfg.fitVolume(cfg.volumeSize()).withDefaults()
 	fs := disk.VFS(cfg.FS)
 	leftovers, err := restoreLeftovers(fs, cfg.Dir)
 	if err != nil || len(leftovers) > 0 {
-		return err // leftovers understate the free space; an Import fails before it fills the disk
+		// Skip the space check, because the leftovers occupy space that the restore will free. An Import fails before it fills
+		// the disk anyway.
+		return err
 	}
 	return cfg.checkSpace("restore", size+max(cfg.Reserve, 0))
 }
 
-// CheckImport returns ErrNoSpace if the disk of the existing directory cfg.Dir would be at SpaceFull with size more bytes.
-// It writes nothing.
+// CheckImport returns ErrNoSpace if writing size bytes to the existing directory cfg.Dir would bring the disk to SpaceFull. It
+// writes nothing.
 func CheckImport(cfg Config, size int64) error {
 	return cfg.fitVolume(cfg.volumeSize()).withDefaults().checkSpace("import", size)
 }
@@ -50,7 +52,8 @@ func (c Config) checkSpace(operation string, size int64) error {
 	return nil
 }
 
-// restoreLeftovers returns the files of an interrupted restore, or ErrNotEmpty if dir has other files.
+// restoreLeftovers returns the files that an interrupted restore has left in dir. The error is ErrNotEmpty if dir has files but
+// no restore marker.
 func restoreLeftovers(fs vfs.FS, dir string) ([]string, error) {
 	names, err := fs.List(dir)
 	if err != nil && !isNotExist(err) {
@@ -60,14 +63,15 @@ func restoreLeftovers(fs vfs.FS, dir string) ([]string, error) {
 	if len(names) > 0 && !slices.Contains(names, disk.Restoring) {
 		return nil, fmt.Errorf("%w: %s contains %q", ErrNotEmpty, dir, slices.Min(names))
 	}
-	// Files that are not the store's may be the operator's, such as the backup itself.
+	// Return only the Store's own files. Other files may belong to the operator, such as the backup itself.
 	return slices.DeleteFunc(names, func(name string) bool {
 		return !slices.Contains([]string{disk.Identity, disk.LogDir, disk.StateDir, disk.StagingDir, disk.Watermarks, disk.Votes,
 			disk.Reserve}, name)
 	}), nil
 }
 
-// prepareRestore empties and marks the locked directory if Config.Restore is set, and otherwise refuses a marked one.
+// prepareRestore empties the locked directory and writes the restore marker if Config.Restore is set. Otherwise prepareRestore
+// returns ErrRestoreIncomplete if the marker exists.
 func (s *Store) prepareRestore() error {
 	if !s.cfg.Restore {
 		marked, err := exists(s.fs, s.path(disk.Restoring))
@@ -88,8 +92,8 @@ func (s *Store) prepareRestore() error {
 	return replaceFile(s.fs, s.cfg.Dir, disk.Restoring, []byte("A restore from a backup is running, or was interrupted.\n"))
 }
 
-// FinishRestore durably marks the restore as complete, so that the directory can be opened without Config.Restore.
-// Everything that the restore wrote must be durable.
+// FinishRestore durably marks the restore as complete, so that the directory can be opened without Config.Restore. Everything
+// that the restore wrote must already be durable.
 func (s *Store) FinishRestore() error {
 	leave, err := s.enter()
 	if err != nil {

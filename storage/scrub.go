@@ -18,11 +18,11 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// scrubBurst is the number of bytes that a scrub may read ahead of its rate.
+// scrubBurst is the burst size of the scrub's rate limiter, in bytes.
 const scrubBurst = 256 << 10
 
-// scrubLoop verifies all files at startup and then once per ScrubInterval. A file can go unread for weeks, and its
-// damage would otherwise be found only when this replica is the last one left.
+// scrubLoop verifies all segments and tables at startup, and then once per Config.ScrubInterval. A file can go unread for weeks,
+// so without a scrub, damage might be found only when no other replica is left.
 func (s *Store) scrubLoop() {
 	for pause := time.Duration(0); tick.Sleep(s.ctx, pause); pause = s.cfg.ScrubInterval {
 		start := time.Now()
@@ -37,8 +37,8 @@ func (s *Store) scrubLoop() {
 	}
 }
 
-// scrub verifies the checksum of every record of every segment, and of every block of every table. It bypasses the block
-// cache and is limited to ScrubRate. Damage is fatal, as it is for a normal read. It returns the number of bytes read.
+// scrub verifies the checksum of every record of every segment, and of every block of every table, and returns the number of
+// bytes read. The reads bypass the block cache and are limited to Config.ScrubRate. Damage is fatal, as for a normal read.
 func (s *Store) scrub() (int64, error) {
 	p := &scrubPass{s: s, ctx: s.ctx, limiter: s.scrubLimiter}
 	for _, l := range s.openLogs() {
@@ -50,8 +50,9 @@ func (s *Store) scrub() (int64, error) {
 	return p.read, err
 }
 
-// Verify is a scrub at full speed, for a Store that no replica is using. It makes Log.Damage report a damaged segment,
-// instead of terminating the process. progress receives the bytes of segments that have been read, and their total.
+// Verify scrubs at full speed, and is meant for a Store that no replica is using. A damaged segment is reported through
+// Log.Damage instead of terminating the process. Verify calls progress with the bytes read so far and the total size of the
+// segments.
 func (s *Store) Verify(ctx context.Context, progress func(done, total int64)) error {
 	var total int64
 	for _, l := range s.openLogs() {
@@ -75,7 +76,7 @@ func (s *Store) Verify(ctx context.Context, progress func(done, total int64)) er
 	return cmp.Or(context.Cause(ctx), err)
 }
 
-// scrub verifies the segments, and calls damaged for a damaged one.
+// scrub verifies the log's segments, and calls damaged for each damaged segment.
 func (l *Log) scrub(p *scrubPass, damaged func(*CorruptError)) error {
 	for _, g := range l.segments() {
 		if g.empty() || l.Damage() != nil {
@@ -92,7 +93,7 @@ func (l *Log) scrub(p *scrubPass, damaged func(*CorruptError)) error {
 			// The scrub was stopped or could not run, which says nothing about the data. EIO counts as damage.
 			return fmt.Errorf("%s: %w", path, err)
 		}
-		// The scrub pins nothing, so an error is expected if the segment has been deleted meanwhile.
+		// The scrub does not pin segments, so an error is expected if the segment has been deleted meanwhile.
 		now, _ := l.segmentOf(g.first)
 		stillListed := now.number == g.number
 		if err != nil && stillListed {
@@ -146,7 +147,7 @@ func backingTables(db *pebble.DB) (map[string]bool, error) {
 }
 
 func (s *Store) scrubTable(p *scrubPass, path string) (err error) {
-	// Bypass the guard: a scrub that finds no free descriptor is skipped, and must not end the process.
+	// Bypass the guard, which would terminate the process if no file descriptor became free. The scrub is skipped instead.
 	f, err := s.fs.FS.Open(path, vfs.SequentialReadsOption)
 	if err != nil {
 		return err
@@ -171,18 +172,19 @@ func (s *Store) scrubTable(p *scrubPass, path string) (err error) {
 type scrubPass struct {
 	s        *Store
 	ctx      context.Context
-	limiter  *rate.Limiter    // of bytes
+	limiter  *rate.Limiter    // limits the bytes read per second
 	progress func(read int64) // may be nil
 	read     int64
 }
 
-// pacedFile is a file that a scrub reads.
+// pacedFile is a file whose reads are rate-limited and counted by a scrubPass.
 type pacedFile struct {
 	vfs.File
 	p *scrubPass
 }
 
-// ReadAt waits for the scrub's rate. It returns ErrClosed once the scrub's context has ended or the Store has stopped.
+// ReadAt waits for the rate limiter, and then reads. It returns ErrClosed once the scrub's context has ended or the Store has
+// stopped.
 func (f pacedFile) ReadAt(b []byte, off int64) (int, error) {
 	p := f.p
 	for part := range slices.Chunk(b, scrubBurst) {

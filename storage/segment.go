@@ -22,12 +22,18 @@ import (
 //	          data | extensions
 //	table:    the offset of each record, 4 bytes each
 //
-// Only the last segment of a log is appended to, and only by the process that created it. Sealing adds the table, and
-// the file never changes again. Entries that a truncation or a crash cut off stay in the file, but the segment list
-// excludes them. No append ever follows them, so they cannot reappear.
+// A segment goes through three stages:
+//  1. Unsealed. Only the last segment of a log is appended to, and only by the process that created the segment.
+//  2. Sealed. The offset table has been added, and the file never changes again.
+//  3. Retired. All entries have left the log, and the file remains only for the payloads. The collector deletes the file; see
+//     collect.go.
 //
-// The checksum covers the rest of the record, and its place: the data directory, the group and the segment's number. The
-// index fixes its position there. The table needs no checksum: a wrong offset leads to a wrong checksum.
+// Entries that a truncation or a crash has cut off stay in the file, but the segment list excludes them. Nothing is ever appended
+// after such entries, so they cannot reappear.
+//
+// The checksum covers the rest of the record and a checksumSeed, which identifies the data directory, the group and the segment's
+// number. The index fixes the record's position within the segment. The table needs no checksum, because a read at a wrong offset
+// fails the checksum of the data.
 const (
 	segmentMagic    = "PHSEG001"
 	recordHeaderLen = 4 + 8 + 8 + 8 + 1 + 1 + 4 + 4
@@ -44,11 +50,11 @@ func checksum(b []byte) uint32 { return crc32.Checksum(b, castagnoli) }
 type segment struct {
 	number      uint64 // never reused within a group
 	first, last uint64 // the valid entries; last is first-1 if there are none
-	table       int64  // position of the offset table; 0 until the segment is sealed
-	size        int64  // of the file, as far as it is in use
+	table       int64  // file offset of the offset table; 0 until the segment is sealed
+	size        int64  // bytes of the file that are in use
 
-	// offsets has the position of each valid record, followed by the end of the last one. It is nil once the segment
-	// is retired, which means that all of its entries have left the log.
+	// offsets has the file offset of each valid record, followed by the end of the last record. The slice is nil once the segment
+	// is retired, which means that all entries of the segment have left the log.
 	offsets []uint32
 }
 
@@ -67,7 +73,7 @@ func entrySize(e *Entry) int { return recordHeaderLen + len(e.Data) + len(e.Exte
 
 // appendRecordHeader appends the part of an entry's record that precedes its data.
 func appendRecordHeader(b []byte, p checksumSeed, e *Entry, flags byte) []byte {
-	// UnixNano is undefined for the zero time, so MinInt64 stands for it.
+	// UnixNano is undefined for the zero time, so the zero time is encoded as MinInt64.
 	at := int64(math.MinInt64)
 	if !e.AppendedAt.IsZero() {
 		at = e.AppendedAt.UnixNano()
@@ -125,7 +131,7 @@ func appendOffsets(b []byte, offsets []uint32) []byte {
 	return b
 }
 
-// readAt fills b, and reports a file that is too short as errInvalidRecord.
+// readAt fills b from f at offset. If the file is too short, the error wraps errInvalidRecord.
 func readAt(f io.ReaderAt, b []byte, offset int64) error {
 	n, err := f.ReadAt(b, offset)
 	if n == len(b) {
@@ -144,8 +150,8 @@ func invalidAtEOF(err error) error {
 // isDamage reports whether an error from reading a segment implies that data is lost.
 func isDamage(err error) bool { return errors.Is(err, errInvalidRecord) || isNotExist(err) }
 
-// scanSegment verifies the records of the entries first to last in a file of the given size. It calls visit with each
-// entry, which is valid only during the call, its flags, and the end of its record.
+// scanSegment verifies the records of the entries first to last in a file of the given size. For each record, visit receives the
+// entry, the flags, and the file offset of the record's end. The entry is valid only during the call.
 func scanSegment(f io.ReaderAt, p checksumSeed, size int64, first, last uint64, visit func(e *Entry, flags byte, end uint32)) error {
 	r := bufio.NewReaderSize(io.NewSectionReader(f, 0, size), int(min(size, 256<<10)))
 	b := make([]byte, len(segmentMagic))
@@ -158,9 +164,9 @@ func scanSegment(f io.ReaderAt, p checksumSeed, size int64, first, last uint64, 
 	end := int64(len(segmentMagic))
 	for i := first; i <= last; i++ {
 		header, err := r.Peek(recordHeaderLen)
-		// The lengths are not verified yet, so they are checked against the file before they size a buffer.
+		// The record's checksum is not verified yet, so check the lengths against the file's size before allocating a buffer.
 		if err != nil || recordLen(header) > size-end {
-			// Both cases mean that the file is too short. The buffer is smaller than a header only if the file is.
+			// Both cases mean that the file is too short. ErrBufferFull occurs only if the whole file is smaller than a header.
 			if err == nil || err == bufio.ErrBufferFull {
 				err = io.EOF
 			}
@@ -181,7 +187,8 @@ func scanSegment(f io.ReaderAt, p checksumSeed, size int64, first, last uint64, 
 	return nil
 }
 
-// verify reads all valid records of a segment, and its table if it is sealed. It returns the offsets and the last term.
+// verify checks all valid records of a segment, and the offset table if the segment is sealed. It returns the records' offsets
+// and the last entry's term.
 func (g segment) verify(f io.ReaderAt, p checksumSeed) (offsets []uint32, lastTerm uint64, err error) {
 	offsets = []uint32{uint32(len(segmentMagic))}
 	err = scanSegment(f, p, g.size, g.first, g.last, func(e *Entry, _ byte, end uint32) {
@@ -199,8 +206,8 @@ func (g segment) verify(f io.ReaderAt, p checksumSeed) (offsets []uint32, lastTe
 	return offsets, lastTerm, err
 }
 
-// recover finds the end of a segment that was not sealed: the last complete Append. Only the watermarks can tell
-// whether more had been synced. It returns the last term.
+// recover finds the end of an unsealed segment, which is the end of the last complete Append, and returns the last entry's term.
+// Only the watermarks can tell whether more entries had been synced.
 func (g *segment) recover(f io.ReaderAt, p checksumSeed, size int64) (lastTerm uint64, err error) {
 	offsets := []uint32{uint32(len(segmentMagic))}
 	err = scanSegment(f, p, size, g.first, math.MaxUint64, func(e *Entry, flags byte, end uint32) {
@@ -222,10 +229,10 @@ func (g *segment) recover(f io.ReaderAt, p checksumSeed, size int64) (lastTerm u
 
 // segmentWriter appends to the last segment of a log.
 type segmentWriter struct {
-	number    uint64 // of the segment
+	number    uint64 // the segment's number
 	file      vfs.File
 	seed      checksumSeed
-	tail      vfs.File // the log's tail watermark
+	tail      vfs.File // the file with the log's tailWatermark
 	tailSeed  checksumSeed
 	size      int64
 	allocated int64
@@ -260,21 +267,21 @@ func (w *segmentWriter) writeRecords(entries []Entry) error {
 	return w.write(b)
 }
 
-// markSynced writes the tail watermark. last must be synced.
+// markSynced writes the tail watermark. The entry last must already be synced.
 func (w *segmentWriter) markSynced(last *Entry) error {
 	_, err := w.tail.WriteAt(tailWatermark{segment: w.number, index: last.Index, term: last.Term}.encode(w.tailSeed), 0)
 	return err
 }
 
-// write appends parts. It preallocates by an eighth of the file, so that the segments of different groups do not
-// fragment each other, and a segment that is sealed early wastes little.
+// write appends parts to the file, and preallocates an eighth of the file's size at a time. Preallocation keeps the segments of
+// different groups from fragmenting each other, and the small step wastes little space if a segment is sealed early.
 func (w *segmentWriter) write(parts ...[]byte) error {
 	for _, b := range parts {
 		if end := w.size + int64(len(b)); end > w.allocated {
 			w.allocated = end + end/8
-			_ = w.file.Preallocate(w.size, w.allocated-w.size) // optional; the write handles a full disk
+			_ = w.file.Preallocate(w.size, w.allocated-w.size) // best effort; WriteAt handles a full disk
 		}
-		if _, err := w.file.WriteAt(b, w.size); err != nil { // vfs allows Write to modify b
+		if _, err := w.file.WriteAt(b, w.size); err != nil { // not Write, which vfs allows to modify b
 			return err
 		}
 		w.size += int64(len(b))

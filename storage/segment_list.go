@@ -11,7 +11,7 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// The files of a group in the log directory start with the group's number:
+// groupFile returns the name of a group's file in the log directory. Each name starts with the group's number in hexadecimal:
 //
 //	0000002a.list              the segment list
 //	0000002a.0000000007.seg    segment 7
@@ -34,12 +34,13 @@ func (l *Log) path(suffix string) string {
 
 func (l *Log) segmentPath(number uint64) string { return l.path(segmentSuffix(number)) }
 
-// segmentList says which segments a log has, and which of their entries are valid. Its file is replaced atomically when
-// a segment is added, cut or deleted. An append does not change it: Open reads the last segment to find its end.
+// segmentList records which segments a log has, and which entries in each segment are valid. The list's file is replaced
+// atomically when a segment is added, cut or deleted. An append does not rewrite the file, so Open reads the last segment to find
+// the end of the log.
 type segmentList struct {
 	first    uint64     // the first index of the log, or 0 if the log is empty
-	created  uint64     // the highest segment number so far
-	segments []*segment // ordered by index, without overlap; only the last one can be unsealed
+	created  uint64     // the highest segment number that has been used
+	segments []*segment // Ordered by index, without overlap. Only the last segment can be unsealed.
 }
 
 func (sl *segmentList) encode(at checksumSeed) []byte {
@@ -88,7 +89,8 @@ func (sl *segmentList) search(i uint64) int {
 	return n
 }
 
-// find returns a copy of the segment that has the entry at index i, whether or not that is still in the log.
+// find returns a copy of the segment that holds the entry at index i, even if the entry has been truncated from the front of the
+// log.
 func (sl *segmentList) find(i uint64) (segment, bool) {
 	if n := sl.search(i); n < len(sl.segments) && sl.segments[n].first <= i {
 		return *sl.segments[n], true
@@ -104,17 +106,17 @@ func (sl *segmentList) unsealed() *segment {
 	return nil
 }
 
-// cut excludes the entries from index i on, and returns the segments that this removes from the list. All segments with
-// entries must be sealed.
+// cut excludes the entries at index i and above from the list, and returns the segments that no longer have a valid entry. All
+// segments with entries must be sealed.
 func (sl *segmentList) cut(i uint64) (removed []*segment) {
 	n := len(sl.segments)
 	for n > 0 && (sl.segments[n-1].first >= i || sl.segments[n-1].empty()) {
 		n--
 	}
 	removed = sl.segments[n:]
-	sl.segments = slices.Clip(sl.segments[:n]) // so that a later append does not overwrite removed
+	sl.segments = slices.Clip(sl.segments[:n]) // A later append to sl.segments must not overwrite removed.
 	if n > 0 && sl.segments[n-1].last >= i {
-		// The cut falls inside this segment. Its file stays as it is.
+		// The cut falls inside this segment. Only the list changes, not the segment's file.
 		g := sl.segments[n-1]
 		g.last = i - 1
 		if !g.retired() {
@@ -124,7 +126,8 @@ func (sl *segmentList) cut(i uint64) (removed []*segment) {
 	return removed
 }
 
-// setFirst moves the start of the log, and retires the sealed segments before it. 0 retires all of them.
+// setFirst makes i the first index of the log, and retires the sealed segments that end before i, which frees their in-memory
+// offsets. A retired segment stays in the list. If i is 0, the log is empty and all sealed segments are retired.
 func (sl *segmentList) setFirst(i uint64) {
 	sl.first = i
 	for _, g := range sl.segments {
@@ -134,7 +137,7 @@ func (sl *segmentList) setFirst(i uint64) {
 	}
 }
 
-// writeList makes the segment list durable as it is in memory, and then deletes the files of the removed segments.
+// writeList durably writes the in-memory segment list to its file, and then deletes the files of the removed segments.
 func (l *Log) writeList(removed []*segment) {
 	l.listMu.Lock()
 	l.mu.RLock()
@@ -145,13 +148,14 @@ func (l *Log) writeList(removed []*segment) {
 	l.s.fail("cannot write log", replaceFile(l.s.fs, l.s.path(disk.LogDir), groupFile(l.group, disk.SegmentList), b))
 	l.listedFirst = first
 	disk.Point(l.s.cfg.FS, "list.synced")
-	l.listMu.Unlock() // deleting many files takes long, and must not delay an append that starts a segment
+	l.listMu.Unlock() // Deleting many files is slow, and must not delay an append that starts a new segment.
 	for _, g := range removed {
 		l.removeFile(segmentSuffix(g.number))
 	}
 }
 
-// removeFile deletes a file that the log does not need. If that fails or a crash undoes it, the next Open repeats it.
+// removeFile deletes a file that the log no longer needs. If the deletion fails or is undone by a crash, the next Open deletes
+// the file.
 func (l *Log) removeFile(suffix string) {
 	if err := l.s.fs.Remove(l.path(suffix)); err != nil && !isNotExist(err) {
 		l.s.cfg.Logger.Warn("cannot delete an obsolete log file", "file", l.path(suffix), errAttr(err))

@@ -8,12 +8,17 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// slotFormat describes a small file with two slots that are overwritten alternately. The newest intact slot is current.
-// An update takes one sync and needs no metadata change or free space, and a torn write leaves the other slot intact.
+// slotFormat describes a small file that can be updated atomically even when the disk is full. The usual method, writing a new
+// file and renaming it, needs free space.
+//
+// The file has two slots of a fixed size, and each slot holds a sequence number and a checksum. An update overwrites the older
+// slot in place, so it takes one sync and needs no metadata change or free space. The intact slot with the higher sequence number
+// is current. For example, if the slots have the numbers 7 and 8, update 9 overwrites number 7. If a power loss tears that write,
+// open returns the content of number 8.
 type slotFormat struct {
 	name  string // file name in the data directory
 	magic string
-	size  int // of a slot, in bytes
+	size  int // size of one slot, in bytes
 }
 
 // frame encodes a slot: magic, sequence number, length, content and checksum.
@@ -47,8 +52,8 @@ func (f slotFormat) parse(b []byte) (number uint64, content []byte, err error) {
 	return number, b[header:], nil
 }
 
-// create creates or replaces the file, with content in both slots. It writes the full length, to allocate the space for
-// all later updates.
+// create creates or replaces the file, with content in both slots. It pads both slots to their full size, so that later updates
+// need no further disk space.
 func (f slotFormat) create(fs vfs.FS, dir string, number uint64, content []byte) error {
 	b, err := f.frame(number, content)
 	if err != nil {
@@ -67,7 +72,7 @@ type slotFile struct {
 	file    vfs.File
 	number  uint64 // sequence number of the newest slot
 	newest  int    // index of the newest slot
-	err     error  // sticky, because a sync after a failed one guarantees nothing
+	err     error  // The first I/O error. It is sticky, because a sync that follows a failed sync guarantees nothing.
 	written func() // optional test hook, called between write and sync
 }
 
@@ -95,11 +100,12 @@ func (f slotFormat) open(fs vfs.FS, dir string) (*slotFile, []byte, error) {
 			content = c
 		}
 	}
-	// Sequence numbers start at 1. One invalid slot is normal after a torn write, but two are damage.
+	// Sequence numbers start at 1, so 0 means that neither slot is intact. A torn write can invalidate only one slot, so the file
+	// is damaged.
 	if sf.number == 0 {
 		return nil, nil, &CorruptError{Path: sf.path, Remedy: remedyNewReplica, Err: errors.Join(errs...)}
 	}
-	if len(b) < 2*f.size { // truncated; allocate its space again
+	if len(b) < 2*f.size { // the file was truncated, so allocate the space again
 		if err := f.create(fs, dir, sf.number, content); err != nil {
 			return nil, nil, err
 		}
@@ -107,7 +113,7 @@ func (f slotFormat) open(fs vfs.FS, dir string) (*slotFile, []byte, error) {
 	if sf.file, err = fs.OpenReadWrite(sf.path, vfs.WriteCategoryUnspecified); err != nil {
 		return nil, nil, err
 	}
-	// A killed process may have left this content in the page cache only. Sync it before relying on it.
+	// A killed process may have left this content only in the page cache. Sync the file before the caller relies on the content.
 	if err := sf.file.Sync(); err != nil {
 		return nil, nil, errors.Join(err, sf.file.Close())
 	}

@@ -9,8 +9,8 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// minHangThreshold is the minimum time after which an operation that is still blocked is reported. Shorter delays are
-// reported when the sync completes.
+// minHangThreshold is the minimum time for which a disk operation must be blocked to be reported while it is still running. A
+// shorter delay is reported when the sync completes.
 const minHangThreshold = 2 * time.Second
 
 // onDiskHang is called by Pebble's disk health monitor, and must not block.
@@ -42,14 +42,18 @@ func (s *Store) onSync(path string, class disk.Class, took time.Duration) {
 	}
 }
 
-// SyncTimes returns how long the last few syncs of entries, votes and watermarks took, and the age of the oldest one that
-// is running. Waits for disk space do not count. It does not block.
+// SyncTimes reports the latency of the syncs of entries, votes and watermarks. completed is the duration of the slowest recent
+// sync; see syncTimer. running is the age of the oldest sync in progress, or 0. Waits for disk space are not included. SyncTimes
+// does not block.
 func (s *Store) SyncTimes() (completed, running time.Duration) { return s.fs.syncs.times() }
 
-// outlierLifetime is how long a single slow sync counts. It can delay the replacement of a hung leader by that much.
+// outlierLifetime is how long a single slow sync affects SyncTimes. Raft extends its timeouts for slow disks, so an outlier can
+// delay the replacement of a hung leader by this long.
 const outlierLifetime = 5 * time.Second
 
-// syncTimer measures syncs.
+// syncTimer measures the duration of syncs. Its estimate is the slowest of the last four syncs, ignoring old outliers. For
+// example, a single sync of 2 s counts for at most 5 s (outlierLifetime). If the last two syncs both took 2 s, the estimate stays
+// at 2 s for as long as the node is idle.
 type syncTimer struct {
 	mu        sync.Mutex
 	running   []time.Time      // start times, oldest first
@@ -61,7 +65,7 @@ type completedSync struct {
 	ended time.Time
 }
 
-// measure times op, and returns its error.
+// measure runs op, records the duration, and returns op's error.
 func (t *syncTimer) measure(op func() error) error {
 	t.mu.Lock()
 	start := time.Now()
@@ -88,7 +92,8 @@ func (t *syncTimer) times() (completed, running time.Duration) {
 	newest := t.completed[0].took
 	for i, s := range t.completed {
 		if i > 0 {
-			// Repeated slow syncs count until the next fast one, so that an idle node still knows its disk.
+			// If the newest sync and an earlier sync were both slow, the disk counts as slow until the next fast sync. Otherwise
+			// an idle node would forget that its disk is slow.
 			completed = max(completed, min(s.took, newest))
 		}
 		if time.Since(s.ended) < outlierLifetime {

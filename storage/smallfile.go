@@ -14,14 +14,16 @@ import (
 
 var errChecksum = errors.New("checksum mismatch")
 
-// checksumSeed identifies where data belongs, and is mixed into its checksum. So intact data fails the check in any other
-// checksumSeed, such as after a misdirected write, or in blocks that a deleted file has left behind.
+// checksumSeed identifies where data belongs: the replica, the group and the segment. The seed is mixed into the data's checksum,
+// so that intact data fails the check if it appears anywhere else. That can happen after a misdirected write, or when a file
+// contains stale blocks of a deleted file.
 type checksumSeed uint32
 
-// noSeed is the place of data that names its own, or that moves between nodes.
+// noSeed is the seed for data whose content says where it belongs, such as a slot with its magic, and for data that moves between
+// nodes.
 const noSeed checksumSeed = 0
 
-// checksumSeed returns the place of one of the log's segments, or for the number 0 that of its other files.
+// checksumSeed returns the seed for the log's segment with the given number. Number 0 stands for the log's other files.
 func (l *Log) checksumSeed(segment uint64) checksumSeed {
 	return checksumSeed(checksum(fmt.Appendf(nil, "%s/%d/%d", l.s.identity.Replica, l.group, segment)))
 }
@@ -39,7 +41,7 @@ func (p checksumSeed) unseal(b []byte) ([]byte, error) {
 	return b[:n], nil
 }
 
-// checksum returns the CRC-32C of b, seeded with the place.
+// checksum returns the CRC-32C of b, seeded with p.
 func (p checksumSeed) checksum(b []byte) uint32 { return crc32.Update(uint32(p), castagnoli, b) }
 
 // replaceFile atomically and durably replaces a small file.

@@ -40,19 +40,19 @@ type Space struct {
 	Waiting bool  // writes are waiting for space
 }
 
-// Space returns the result of the last poll. It does not block.
+// Space returns the free space as of the last poll. It does not block.
 func (s *Store) Space() Space { return s.space.current() }
 
-// PollSpace is like Space, but reads the free space first. It blocks for that.
+// PollSpace is like Space, but first polls the file system, and so may block.
 func (s *Store) PollSpace() Space {
 	s.space.poll()
 	return s.Space()
 }
 
-// FullSpace returns the free bytes below which the level is SpaceFull.
+// FullSpace returns the number of free bytes below which the level is SpaceFull.
 func (s *Store) FullSpace() int64 { return s.cfg.FullSpace }
 
-// WarnRange returns the free bytes between which the level is SpaceWarn.
+// WarnRange returns the range of free bytes in which the level is SpaceWarn.
 func (s *Store) WarnRange() (low, warn int64) { return s.cfg.LowSpace, s.cfg.WarnSpace }
 
 // VolumeSize returns the size in bytes that the volume had at Open, or math.MaxInt64 if it is unknown.
@@ -62,12 +62,18 @@ func isNoSpace(err error) bool {
 	return errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT)
 }
 
-// spaceMonitor polls the free disk space, manages the reserve file, and lets writers wait for space. Pebble must never
-// see a full disk as an error: a failed manifest write is fatal, and failed flushes are retried in a tight loop.
+// spaceMonitor polls the free disk space, manages the reserve file, and lets writers wait for space. Writers wait because Pebble
+// must never see a full disk as an error: a failed manifest write is fatal, and a failed flush is retried in a tight loop.
 //
-// The first write that hits ENOSPC deletes the reserve file and retries at once. Later ones block, and retry at each
-// tick. The disk counts as full until a whole tick passes without a blocked writer. Only after that can the reserve be
-// recreated, because the released space is meant for the waiting writes.
+// The reserve file only occupies space, which can be released in an emergency. When the disk fills up:
+//
+//  1. The first write that hits ENOSPC deletes the reserve file and retries at once.
+//  2. Later writes that hit ENOSPC block, and retry at each tick (Config.SpaceInterval, normally 1 s).
+//  3. The disk counts as full until a whole tick passes without a blocked writer.
+//  4. Only then can the reserve file be recreated, because the released space is meant for the blocked writes.
+//
+// With a quota, the disk can report enough free space although writes fail, and a new reserve file might fill the disk again. In
+// that case step 4 is delayed by 30 s. The delay doubles each time the disk fills up again, to at most 16 min.
 type spaceMonitor struct {
 	fs  vfs.FS // not wrapped by guard
 	cfg Config
@@ -79,14 +85,14 @@ type spaceMonitor struct {
 	wake           chan struct{} // closed and replaced to let the waiters retry
 	waiters        int           // writers blocked in wait
 	newWaiters     int           // writers that have entered wait since the last tick
-	full           bool          // set from the first waiter until a tick without any
-	owned          bool          // the directory is locked by this Store
+	full           bool          // set when a writer blocks; cleared after a tick without waiters
+	owned          bool          // this Store has locked the directory
 	closed         bool          // the Store is closed
 	reserve        int64         // size of the reserve file
 	pollFailed     bool          // the last poll failed
-	hitFull        bool          // a write has hit ENOSPC, and no poll has run since it recovered
+	hitFull        bool          // A write has hit ENOSPC. The first poll that finds full unset clears this flag.
 	creating       bool          // the reserve file is being created
-	created        time.Time     // when this process created the reserve file; zero if it did not
+	created        time.Time     // When this process created the reserve file, or zero if it has not created the file.
 	backoff        time.Duration // the last delay before recreating the reserve
 	initialBackoff time.Duration // initialReserveBackoff, except in tests
 	retryAfter     time.Time     // when to try creating the reserve again
@@ -136,7 +142,8 @@ func (sp *spaceMonitor) start() {
 	})
 }
 
-// own enables polling once the directory is locked. Until then the reserve file may belong to another process.
+// own enables polling, and must be called after the Store has locked the directory. Until then the reserve file may belong to
+// another process.
 func (sp *spaceMonitor) own() {
 	sp.mu.Lock()
 	sp.findReserveLocked()
@@ -158,8 +165,8 @@ func (sp *spaceMonitor) close() {
 
 func (sp *spaceMonitor) current() Space { return *sp.latest.Load() }
 
-// wait is called after a write failed with ENOSPC. It deletes the reserve file or waits for the next tick, and reports
-// whether to retry. It returns false once the Store is closed.
+// wait is called after a write has failed with ENOSPC. It deletes the reserve file if that exists, and otherwise blocks until the
+// next tick. The result reports whether to retry the write, and is false once the Store is closed.
 func (sp *spaceMonitor) wait(path string) bool {
 	sp.mu.Lock()
 	if sp.closed {
@@ -171,7 +178,8 @@ func (sp *spaceMonitor) wait(path string) bool {
 		freed := sp.reserve
 		sp.reserve = 0
 		if time.Since(sp.created) > maxReserveBackoff {
-			// This reserve has lasted, or is from an earlier process, so creating it did not fill the disk.
+			// The reserve file has existed for a long time, or an earlier process created it. So creating the file is not what
+			// filled the disk, and the backoff starts over.
 			sp.backoff = 0
 		}
 		err := sp.fs.Remove(sp.reservePath())
@@ -184,7 +192,8 @@ func (sp *spaceMonitor) wait(path string) bool {
 		return true
 	}
 	if !sp.full {
-		// This is the first writer to block. Publish that now, so that publishes are refused before the next poll.
+		// This is the first writer to block. Set Space.Waiting at once, so that publishes are refused without waiting for the
+		// next poll.
 		sp.full = true
 		next := sp.current()
 		next.Waiting = true
@@ -218,8 +227,8 @@ func (sp *spaceMonitor) hasWaiters() bool {
 func (sp *spaceMonitor) wakeWaiters() {
 	sp.mu.Lock()
 	defer sp.mu.Unlock()
-	// A woken writer is not counted in waiters while it retries. newWaiters shows whether a retry failed since the last
-	// tick.
+	// A writer that has been woken is not counted in waiters while it retries, so also check newWaiters, which shows whether a
+	// retry has failed since the last tick.
 	if sp.full && sp.waiters == 0 && sp.newWaiters == 0 {
 		sp.full = false
 		sp.log.Info("disk space is available again; writes resumed")
@@ -231,7 +240,7 @@ func (sp *spaceMonitor) wakeWaiters() {
 	}
 }
 
-// poll reads the free space, and creates the reserve file if it fits.
+// poll reads the free space, and starts to create the reserve file if there is room.
 func (sp *spaceMonitor) poll() {
 	sp.mu.Lock()
 	owned := sp.owned
@@ -261,8 +270,8 @@ func (sp *spaceMonitor) poll() {
 		Reserve: sp.reserve, Waiting: sp.full,
 	}
 	sp.publishLocked(next)
-	// The released space is for the blocked writers, not for a new reserve. If the disk reports enough free space
-	// anyway, as with quotas or reserved blocks, fall back on a delay.
+	// The released space is for the blocked writers, not for a new reserve file. Normally reserveFits ensures that. But with
+	// quotas or reserved blocks, the disk reports enough free space although a write has just failed, so use a backoff instead.
 	if sp.hitFull && !sp.full {
 		sp.hitFull = false
 		if sp.reserveFits(next) {
@@ -272,7 +281,8 @@ func (sp *spaceMonitor) poll() {
 	sp.maybeCreateReserveLocked(next)
 }
 
-// reserveFits reports whether the disk would stay above LowSpace with the reserve file, judging by its free bytes.
+// reserveFits reports whether the reported free space would stay an eighth above Config.LowSpace after creating the reserve file.
+// It returns true if the free space is unknown.
 func (sp *spaceMonitor) reserveFits(now Space) bool {
 	return now.Total == 0 || now.Free >= sp.cfg.LowSpace+sp.cfg.LowSpace/8+sp.cfg.Reserve
 }
@@ -283,7 +293,7 @@ func (sp *spaceMonitor) backOffLocked() {
 	sp.retryAfter = time.Now().Add(sp.backoff)
 }
 
-// publishLocked classifies and stores next.
+// publishLocked sets next.Level, and makes next the result of Store.Space.
 func (sp *spaceMonitor) publishLocked(next Space) {
 	before := sp.current()
 	next.Level = sp.level(before.Level, next)
@@ -293,7 +303,8 @@ func (sp *spaceMonitor) publishLocked(next Space) {
 	}
 }
 
-// level classifies the free space. To avoid flapping, leaving a level takes an eighth more than its threshold.
+// level classifies the free space. To avoid flapping, a level ends only when the free space is an eighth above the level's
+// threshold. For example, if LowSpace is 800 MiB, SpaceLow begins below 800 MiB and ends at 900 MiB.
 func (sp *spaceMonitor) level(before SpaceLevel, now Space) SpaceLevel {
 	if now.Waiting {
 		return SpaceFull
@@ -326,8 +337,8 @@ func (sp *spaceMonitor) findReserveLocked() {
 	}
 }
 
-// maybeCreateReserveLocked creates the reserve file in the background if it fits. An existing file that is too short
-// remains until it is replaced.
+// maybeCreateReserveLocked creates the reserve file in the background, if the file is needed and there is room. An existing file
+// that is too short remains until the new file replaces it.
 func (sp *spaceMonitor) maybeCreateReserveLocked(now Space) {
 	needed := sp.cfg.Reserve > 0 && sp.reserve < sp.cfg.Reserve && !sp.creating && !sp.closed
 	if !needed || sp.full || !sp.reserveFits(now) || time.Now().Before(sp.retryAfter) {
@@ -335,7 +346,8 @@ func (sp *spaceMonitor) maybeCreateReserveLocked(now Space) {
 	}
 	sp.creating = true
 	sp.wg.Go(func() {
-		// The slow write runs without the lock. The rename holds it, so that wait sees the file and sp.reserve agree.
+		// Writing the file is slow, so do it without the lock. Rename with the lock held, so that wait always finds sp.reserve
+		// consistent with the file.
 		err := sp.createReserve()
 		sp.mu.Lock()
 		defer sp.mu.Unlock()

@@ -6,12 +6,13 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// An import stages its tables in staging/<group in hex>/. What they contain is recorded only in memory, so an import
-// can resume until the Store is closed, and starts over after that.
+// An import stages its tables in staging/<group in hex>/. The import's progress is recorded only in memory, so an interrupted
+// import can resume while the Store stays open, but starts over after a restart.
 //
-// Nothing durable refers to a staged file. An ingestion links or copies the synced tables into state/, syncs that
-// directory, and only then names them in the manifest. After a crash at any step the state is therefore the old or the
-// new one, and needs nothing from staging/. So Open empties staging/, and its directories are never synced.
+// Nothing durable refers to a staged file. Pebble's ingestion links or copies the synced tables into state/, syncs that
+// directory, and only then adds the tables to the manifest. After a crash at any step, the group therefore has either the old
+// state or the new state, and needs nothing from staging/. For that reason Open can empty staging/, and the staging directories
+// are never synced.
 
 // metaName is the staged table that holds the group's metadata.
 const metaName = "meta.sst"
@@ -22,13 +23,14 @@ func (st *State) stagingDir() string {
 	return st.s.fs.PathJoin(st.s.cfg.Dir, disk.StagingDir, fmt.Sprintf("%08x", st.group))
 }
 
-// progress describes the closed tables of an import, after which it can resume.
+// progress describes the tables that an import has finished writing and closed. An interrupted import resumes after the last
+// closed table.
 type progress struct {
 	header   Header
-	pos      exportPosition // after the last chunk in a closed table
-	tables   int            // they are numbered from 0
-	bytes    int64          // their total size
-	complete bool           // they include the last chunk
+	pos      exportPosition // position after the last chunk in a closed table
+	tables   int            // number of closed tables, which are numbered from 0
+	bytes    int64          // total size of the closed tables
+	complete bool           // the closed tables include the export's last chunk
 }
 
 const stagedRemoved = "removing the staged files of an interrupted, damaged or obsolete import"
@@ -51,15 +53,15 @@ func (s *Store) emptyStaging() error {
 	return nil
 }
 
-// removeStaged removes the group's staged files. Even if that fails, the next import starts over.
+// removeStaged removes the group's staged files. The next import starts from the beginning even if the removal fails.
 func (st *State) removeStaged() error {
 	st.staged = nil
 	return st.s.fs.RemoveAll(st.stagingDir())
 }
 
-// RemoveObsoleteImport removes the staged files of an interrupted import once the state has reached its index by other
-// means. It reports whether files remain for a later call. It skips an open Import, and none may start concurrently. It
-// blocks for disk I/O.
+// RemoveObsoleteImport removes the staged files of an interrupted import if the state has reached the import's index by other
+// means. remaining reports whether files were kept, so that the caller should try again later. The files of an open Import are
+// kept, and no Import may start during the call. RemoveObsoleteImport blocks for disk I/O.
 func (st *State) RemoveObsoleteImport() (remaining bool, err error) {
 	leave, err := st.s.enter()
 	if err != nil {
@@ -73,10 +75,10 @@ func (st *State) RemoveObsoleteImport() (remaining bool, err error) {
 		return true, nil
 	}
 	if st.staged != nil && st.staged.header.Index > st.Applied() {
-		// The export is still ahead of the state, so resuming it may be useful.
+		// The staged export is still ahead of the state, so resuming the import may be useful.
 		return true, nil
 	}
-	// Ask the disk, because a failed removal leaves files that st.staged does not describe.
+	// Check the disk, because a failed removal leaves files that st.staged does not describe.
 	if found, err := exists(st.s.fs, st.stagingDir()); !found {
 		return false, err
 	}

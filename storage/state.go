@@ -11,11 +11,11 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// State is the replicated state of one group: an ordered key space, and the index of the last applied entry. Keys are
-// compared bytewise, and the group's prefix is added and removed internally.
+// State is the replicated state of one group: an ordered key space, and the index of the last applied entry. Keys are compared
+// bytewise. All groups share one database, and State adds and removes the group's key prefix internally.
 //
-// Commits are not synced. After a crash the State is at some earlier commit, and Raft replays the log from there. It is
-// safe for concurrent use, and commits are serialized.
+// Commits are not synced. After a crash the State is at some earlier commit, and Raft replays the log from there. A State is safe
+// for concurrent use, and commits are serialized.
 type State struct {
 	s     *Store
 	group uint32
@@ -26,13 +26,13 @@ type State struct {
 
 	mu             sync.Mutex        // held while committing or replacing the state
 	deletedRanges  []pebble.KeyRange // references deleted since the collector's last round; guarded by mu
-	copied         numberRange       // the entries that have gained references since then; guarded by mu
+	copied         numberRange       // The entries that have gained references since the collector's last round. Guarded by mu.
 	applied        atomic.Uint64
 	restored       atomic.Pointer[Restored]
 	watermarkLimit atomic.Uint64 // upper bound for the watermark of the applied index
 	importer       *Import       // guarded by Store.mu
-	replacing      bool          // no export may start; guarded by Store.mu
-	staged         *progress     // of the open or interrupted import, or nil; owned by importer
+	replacing      bool          // The state is being replaced, so no export may start. Guarded by Store.mu.
+	staged         *progress     // The progress of the open or interrupted import, or nil. Owned by importer.
 }
 
 // loadState reads and validates a group's metadata.
@@ -53,7 +53,8 @@ func (s *Store) loadState(group uint32) (*State, error) {
 			Err: fmt.Errorf("state of group %d: %w", group, fmt.Errorf(format, args...))}
 	}
 	if durable.hasRecord && durable.applied < durable.record.Index {
-		// Raft replays only the entries after the record's index, so those in between would be skipped silently.
+		// Raft replays only the entries after the record's index, so the entries between the two indexes would silently be
+		// skipped.
 		return nil, refuse("applied index %d is below the snapshot record's index %d", durable.applied, durable.record.Index)
 	}
 	if marked := s.watermarks.get(group).applied; durable.applied < marked {
@@ -63,7 +64,7 @@ func (s *Store) loadState(group uint32) (*State, error) {
 	return st, nil
 }
 
-// NewBatch returns an empty batch. Close it to release its memory.
+// NewBatch returns an empty batch. The caller must close the batch to release its memory.
 func (st *State) NewBatch() *Batch { return &Batch{st: st} }
 
 // Get returns a copy of a key's value, or ErrNotFound.
@@ -118,7 +119,7 @@ func (st *State) Scan(lower, upper []byte, fn func(key, value []byte) bool) erro
 	for ok := it.First(); ok && fn(it.Key(), it.Value()); {
 		ok = it.Next()
 	}
-	st.s.fail("cannot read state", it.Close()) // fatal, because the caller would treat the skipped keys as absent
+	st.s.fail("cannot read state", it.Close()) // An error is fatal, because the caller would treat the skipped keys as absent.
 	return nil
 }
 
@@ -136,8 +137,8 @@ func (st *State) DurableApplied() (uint64, error) {
 	return m.applied, err
 }
 
-// DiskUsage estimates the bytes that the group's segments and flushed keys take, and how many of them Log.Reseed would
-// free. It may read from disk.
+// DiskUsage estimates the bytes that the group's segments and flushed keys take on disk, and how many of these bytes Log.Reseed
+// would free. It may read from disk.
 func (st *State) DiskUsage() (total, freedByReseed int64, err error) {
 	leave, err := st.s.enter()
 	if err != nil {
@@ -154,13 +155,13 @@ func (st *State) DiskUsage() (total, freedByReseed int64, err error) {
 	}
 	total = segments + int64(keys)
 	if st.hasReferences() {
-		// Reseed discards such a state together with the segments.
+		// Reseed discards a state that refers to payloads, together with the segments.
 		return total, total, nil
 	}
 	return total, segments, nil
 }
 
-// Restored returns the export that the state was imported from, if any. It does not block.
+// Restored describes the export that the state was imported from, and returns false if there was no import. It does not block.
 func (st *State) Restored() (Restored, bool) {
 	if r := st.restored.Load(); r != nil {
 		return *r, true
@@ -210,8 +211,9 @@ func (st *State) takeCopied() (entries numberRange) {
 	return entries
 }
 
-// discard durably empties the state if always is set, or if it refers to payloads. Otherwise the state does not depend
-// on the segments, and is only flushed, so that no deleted reference comes back.
+// discard prepares the state for the deletion of the log's segments. It durably empties the state if always is set, or if the
+// state refers to payloads. Otherwise the state does not depend on the segments and is only flushed, so that a crash cannot bring
+// back a deleted reference.
 func (st *State) discard(always bool) error {
 	defer st.endExports()()
 	st.collectMu.Lock()
@@ -220,7 +222,7 @@ func (st *State) discard(always bool) error {
 	defer st.mu.Unlock()
 	st.collector = collector{st: st}
 	if always || st.hasReferences() {
-		// Lower the watermark first. Otherwise Open would take the emptied state for a damaged one.
+		// Lower the watermark first. Otherwise Open would find the empty state below the watermark, and report damage.
 		st.watermarkLimit.Store(0)
 		st.s.fail("cannot write watermarks", st.s.updateWatermarks())
 		b := st.s.stateDB.NewBatch()
@@ -232,7 +234,7 @@ func (st *State) discard(always bool) error {
 	}
 	err := st.s.flushState(context.Background())
 	if err == nil {
-		// Any emptying is durable now, so the watermark may follow the state again.
+		// If the state was emptied, that is durable now, so the watermark may follow the applied index again.
 		st.watermarkLimit.Store(^uint64(0))
 	}
 	return err

@@ -17,10 +17,11 @@ type SnapshotRecord struct {
 	Configuration []byte
 }
 
-// PutSnapshotRecord replaces the snapshot record, flushes the state, and returns when both are durable. It raises the
-// applied index to at least r.Index, because Raft's no-op entries are never applied. It can run concurrently with
-// commits. If ctx ends first, the record may still become durable. A record with a lower index than the previous one
-// fails with ErrAppliedBackwards.
+// PutSnapshotRecord replaces the snapshot record, flushes the state, and returns when both are durable. It raises the applied
+// index to at least r.Index, because Raft's no-op entries are never applied. The call can run concurrently with commits.
+//
+// If ctx ends first, the record may still become durable. If r.Index is lower than the previous record's index, the error is
+// ErrAppliedBackwards.
 func (st *State) PutSnapshotRecord(ctx context.Context, r SnapshotRecord) error {
 	leave, err := st.s.enter()
 	if err != nil {
@@ -121,7 +122,8 @@ func (m *stateMetadata) parse(name, value []byte) (err error) {
 	return err
 }
 
-// watermark returns the durable applied index, capped while an import is about to lower it.
+// watermark returns the applied index to store in the watermark file: the durable applied index, capped by watermarkLimit while
+// an import or discard is about to lower the index.
 func (st *State) watermark() (uint64, error) {
 	m, err := st.durableMeta()
 	return min(m.applied, st.watermarkLimit.Load()), err

@@ -12,9 +12,9 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// The votes file holds the hard state of all groups. It is overwritten in place, so a node can still vote when its disk
-// is completely full and other writes are blocked. It fits as many groups as the watermark file, and like
-// that file has two slots that are written alternately; see slotFormat.
+// The votes file holds the hard state (generation, term and vote) of all groups. The file is overwritten in place, so a node can
+// still vote when the disk is completely full and other writes are blocked. Like the watermark file, the votes file has two slots
+// that are written alternately (see slotFormat), and both files have room for the same number of groups.
 var votesFormat = slotFormat{name: disk.Votes, magic: "PHVOTES1", size: 256 << 10}
 
 func encodeVotes(groups map[uint32]hardState) []byte {
@@ -54,7 +54,7 @@ type votesFile struct {
 
 	io            sync.Mutex // guards the fields below; acquired before mu
 	slots         *slotFile
-	syncedVersion uint64 // number of changes in the file
+	syncedVersion uint64 // the version that the file holds durably
 	needsMirror   bool   // the newest content may be in only one slot
 }
 
@@ -67,7 +67,7 @@ func openVotes(fs vfs.FS, dir string) (*votesFile, error) {
 	if err != nil {
 		return nil, err
 	}
-	// The previous process may have stopped before it had filled the second slot.
+	// The previous process may have stopped before it copied the newest content to the second slot.
 	v := &votesFile{slots: slots, needsMirror: true}
 	if v.groups, err = decodeVotes(content); err != nil {
 		return nil, errors.Join(&CorruptError{Path: slots.path, Remedy: remedyNewReplica, Err: err}, slots.close())
@@ -75,8 +75,8 @@ func openVotes(fs vfs.FS, dir string) (*votesFile, error) {
 	return v, nil
 }
 
-// openVotes opens the votes file. If it is missing or has no intact slot, it is recreated empty, and the watermarks
-// then identify the groups that have lost a vote.
+// openVotes opens the votes file. A file that is missing or has no intact slot is recreated empty, and the watermarks then
+// identify the groups that have lost a vote.
 func (s *Store) openVotes() (err error) {
 	s.votes, err = openVotes(s.fs, s.cfg.Dir)
 	var damage *CorruptError
@@ -94,8 +94,8 @@ func (s *Store) openVotes() (err error) {
 	return nil
 }
 
-// store sets a group's hard state and returns when it is synced. Concurrent changes share one write, as when several
-// groups lose the same leader.
+// store sets a group's hard state, and returns when the change is synced. Concurrent changes share one write, for example when
+// several groups lose the same leader.
 func (v *votesFile) store(group uint32, h hardState) error {
 	v.mu.Lock()
 	v.groups[group] = h
@@ -129,7 +129,7 @@ func (v *votesFile) writeLocked() error {
 	if err := v.slots.write(content); err != nil {
 		return err
 	}
-	v.needsMirror = version != v.syncedVersion // a write without new changes fills the second slot
+	v.needsMirror = version != v.syncedVersion // A write without new changes has filled the second slot, so no mirror is needed.
 	v.syncedVersion = version
 	return nil
 }

@@ -14,25 +14,28 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// The watermark file records, outside the logs and the database, how much data has been synced. That distinguishes damage from a
-// crash. Without it, damage at the end of a segment would look like a torn write, and a truncated
-// manifest would look like an older one.
+// The watermark file records how much data has been synced, so that Open can distinguish damage from the effects of a crash. The
+// logs and the database cannot show the difference themselves: damage at the end of a segment looks like a torn write, and a
+// truncated manifest looks like an older manifest.
 //
-// A watermark is a lower bound. It is raised after the data is synced, and durably lowered before data is removed, so
-// intact data is never below it. An update takes one sync, and a torn update leaves the previous watermarks.
+// A watermark is a lower bound. It is raised after the data is synced, and durably lowered before data is removed, so intact data
+// is never below its watermark. For example, suppose that a log's watermark is index 100, and Open finds an unreadable record. At
+// index 101, the record may be a torn write. At index 98, the record had been synced, so the log is damaged.
+//
+// An update takes one sync, and a torn update leaves the previous watermarks; see slotFormat.
 var watermarkFormat = slotFormat{name: disk.Watermarks, magic: "PHMARKS1", size: 64 << 10}
 
 // watermark records what one group has synced.
 type watermark struct {
 	generation uint64 // number of times that the log has been reseeded
-	index      uint64 // last entry
-	term       uint64 // its term
-	current    uint64 // current term
+	index      uint64 // index of the last entry
+	term       uint64 // term of the last entry
+	current    uint64 // the group's current Raft term
 	applied    uint64 // durable applied index of the state
 }
 
-// exceeds reports whether a log that ends at (index, term) is below the watermark. Terms are compared first, because a
-// tail may be replaced by a shorter one with a newer term.
+// exceeds reports whether a log that ends at (index, term) is below the watermark. Terms are compared first, because Raft may
+// replace the tail of a log with a shorter tail from a newer term.
 func (m watermark) exceeds(index, term uint64) bool {
 	return term < m.term || (term == m.term && index < m.index)
 }
@@ -78,12 +81,12 @@ func decodeWatermarks(b []byte) (watermarkSet, error) {
 
 // watermarkFile is the open watermark file.
 type watermarkFile struct {
-	requested atomic.Uint64 // calls of update
+	requested atomic.Uint64 // number of calls of update so far
 
 	io      sync.Mutex // guards the fields below
 	slots   *slotFile
 	last    watermarkSet
-	covered uint64 // the calls that began before last was gathered
+	covered uint64 // Number of calls of update that began before last was gathered. These calls need no write of their own.
 }
 
 // createWatermarks creates an empty watermark file.
@@ -103,8 +106,8 @@ func openWatermarks(fs vfs.FS, dir string) (*watermarkFile, error) {
 	return m, nil
 }
 
-// update syncs the watermarks that gather returns, if they have changed. It calls gather with the lock held, so that an
-// older set never overwrites a newer one. Concurrent calls share a write, so they must gather the same way.
+// update writes and syncs the watermarks that gather returns, if they have changed. It calls gather with m.io held, so that an
+// older set never overwrites a newer set. Concurrent calls share one write, so they must pass equivalent gather functions.
 func (m *watermarkFile) update(gather func(before watermarkSet) (watermarkSet, error)) error {
 	request := m.requested.Add(1)
 	m.io.Lock()
@@ -141,8 +144,9 @@ func (m *watermarkFile) close() error {
 	return m.slots.close()
 }
 
-// watermarkLoop updates the watermarks while data changes. To spare a slow disk, it pauses for at least ten times the
-// duration of the last update.
+// watermarkLoop updates the watermarks once per Config.WatermarkInterval while data changes. To limit the load on a slow disk,
+// each update is followed by a cooldown of ten times the update's duration: after an update that took 50 ms, the next update
+// waits at least 500 ms.
 func (s *Store) watermarkLoop() {
 	var cooldownUntil time.Time
 	for {
@@ -154,7 +158,8 @@ func (s *Store) watermarkLoop() {
 		if !tick.Sleep(s.ctx, max(tick.Until(s.cfg.WatermarkInterval), time.Until(cooldownUntil))) {
 			return
 		}
-		// The update covers the changes during the sleep. A change during the update causes another one.
+		// Clear the signal, because this update includes the changes that were made during the sleep. A change during the update
+		// sets the signal again.
 		select {
 		case <-s.dirty:
 		default:
@@ -178,8 +183,8 @@ func (s *Store) updateWatermarks() error {
 		s.mu.Unlock()
 		for g, l := range logs {
 			m := l.watermark()
-			m.applied = next.groups[g].applied // kept as it is unless the state has been opened
-			// A log that was opened but never written gets no watermark. An existing one may be lowered to zero.
+			m.applied = next.groups[g].applied // The next loop updates applied if the state has been opened.
+			// A log that was opened but never written gets no watermark. An existing watermark may be lowered to zero.
 			if _, existed := next.groups[g]; existed || m != (watermark{}) {
 				next.groups[g] = m
 			}

@@ -1,6 +1,7 @@
 package clustertime
 
-// Clock is the time of a raft.Group, in milliseconds. It means the same under every leader.
+// Clock provides the elapsed time of a raft.Group, in milliseconds, and the group's Timeline. Elapsed times stay comparable
+// across changes of leader.
 type Clock interface {
 	Now() int64
 	Timeline() *Timeline

@@ -1,15 +1,20 @@
 // Package clustertime relates a Raft group's elapsed time to wall-clock time.
 //
-// Every entry carries the group's elapsed time in milliseconds. It starts at the wall-clock time of the group's first
-// entry and then follows monotonic clocks, so it never goes back and never jumps, and it stands still while all nodes
-// are down. State machines store elapsed times, and a Timeline interprets them.
+// Every entry carries the group's elapsed time in milliseconds. Elapsed time starts at the wall-clock time of the group's first
+// entry and then follows monotonic clocks, so it never goes back, never jumps, and stands still while all nodes are down. State
+// machines store elapsed times, and a Timeline converts them to ages, deadlines and wall-clock times.
 //
-// When the quorum's wall clock stops matching elapsed time, the leader records a pending jump. Downtime and a wrong
-// clock look the same, so a pending jump expires nothing, and it is canceled if the clocks return. A forward jump that
-// lasts takes effect (see Confirm), and from then on it adds to the age of everything that was stored before it.
+// When the quorum's wall clock stops matching elapsed time, the leader records a pending jump. Downtime and a wrong clock look
+// the same, so a pending jump expires nothing, and is canceled if the clocks return to their earlier time. A jump that lasts (for
+// five minutes by default) becomes effective; see Timeline.Confirm. An effective forward jump adds to the age of everything that
+// was stored before the jump.
 //
-// The obvious design adds an effective jump to elapsed time itself. That would also age whatever was stored while the
-// jump was pending: five minutes after a three-hour outage, every new message with a one-hour TTL would expire.
+// For example, a cluster restarts after a three-hour outage. A message that was 10 minutes old at the shutdown is still 10
+// minutes old. Five minutes later the jump takes effect, and the message is 3 hours and 15 minutes old. A message that was
+// published just after the restart is only 5 minutes old.
+//
+// The obvious design adds an effective jump to elapsed time itself. That would also age everything that was stored while the jump
+// was pending: in the example, every new message with a one-hour TTL would expire.
 package clustertime
 
 import (
@@ -22,7 +27,7 @@ const (
 	// as drift instead of being recorded as a jump.
 	Tolerance = 1000
 
-	// maxJumps bounds the pending jumps, and separately the effective ones.
+	// maxJumps bounds the length of Timeline.Pending and of Timeline.Confirmed.
 	maxJumps = 64
 
 	// unsetClock is 1980-01-01 in Unix milliseconds. A clock that shows an earlier time has not been set.
@@ -33,27 +38,28 @@ const (
 type Jump struct {
 	After int64 `json:"after"`          // the last elapsed time that is known to precede the jump
 	Size  int64 `json:"size"`           // negative for a backward jump
-	Seen  int64 `json:"seen,omitempty"` // of a pending jump: the elapsed time at which it was detected
+	Seen  int64 `json:"seen,omitempty"` // for a pending jump, the elapsed time of its detection
 	// Observed is set on a pending jump that happened while a leader was watching the clocks, and so is not downtime.
 	Observed bool `json:"observed,omitempty"`
 }
 
-// A Reversal records that pending jumps were canceled. The clocks may have been right before the cancellation and wrong
-// after it, so until the reversal has lasted, the timeline takes whichever view expires less.
+// A Reversal records that pending jumps were canceled. The cancellation may itself be the error, if the clocks were right before
+// and are wrong afterwards. So until Confirm drops the Reversal, the timeline uses whichever of the two views expires fewer
+// messages.
 type Reversal struct {
-	Offset int64 `json:"offset"` // absolute expiry uses at most this Timeline.Offset
+	Offset int64 `json:"offset"` // the upper bound on the Timeline.Offset that absolute expiry uses
 	After  int64 `json:"after"`  // the earliest After of the canceled jumps, which a new jump may be restoring
 	Seen   int64 `json:"seen"`   // the elapsed time of the latest cancellation
 }
 
-// A Timeline is the replicated record of a group's clock jumps. It is immutable, so a different pointer signals a
-// change. A nil *Timeline is valid and has no jumps. The fields are exported for encoding only.
+// A Timeline is the replicated record of a group's clock jumps. A Timeline is immutable, so a different pointer signals a change.
+// A nil *Timeline is valid and has no jumps. The fields are exported for encoding only.
 type Timeline struct {
 	// Offset is the effective wall-clock time minus elapsed time.
 	Offset int64 `json:"offset,omitempty"`
 	// Confirmed holds the forward jumps that count toward ages, oldest first.
 	Confirmed []Jump `json:"confirmed,omitempty"`
-	// Pending holds the jumps that have not lasted long enough, oldest first. They all have the same sign.
+	// Pending holds the jumps that have not lasted long enough to take effect, oldest first. All have the same sign.
 	Pending []Jump `json:"pending,omitempty"`
 	// SetBack is the sum of the effective backward jumps that no forward jump has undone.
 	SetBack int64 `json:"set_back,omitempty"`
@@ -82,14 +88,15 @@ func (t *Timeline) skipped(start int64) (sum int64) {
 // Age returns the milliseconds between the elapsed times start and now, including effective jumps.
 func (t *Timeline) Age(start, now int64) int64 { return max(now-start+t.skipped(start), 0) }
 
-// Deadline returns the elapsed time at which something stored at start reaches the given age. The result is positive,
-// and it moves earlier when a jump takes effect.
+// Deadline returns the elapsed time at which something stored at start reaches age, in milliseconds. The result is always
+// positive, and moves earlier when a jump takes effect.
 func (t *Timeline) Deadline(start, age int64) int64 { return max(add(start-t.skipped(start), age), 1) }
 
-// Cutoff returns the latest elapsed time that has at least the given age at now.
+// Cutoff returns the latest elapsed time whose Age at now is at least age.
 func (t *Timeline) Cutoff(now, age int64) int64 {
-	// Go back through the jumps, newest first. Each one after the cutoff supplies a part of the age, and so moves the
-	// cutoff later. It ages only what was stored before it, so the cutoff cannot move past its After.
+	// Walk the jumps, newest first. Each jump after the cutoff supplies a part of the age, and so moves the cutoff later. A jump
+	// ages only what was stored before Jump.After, so the cutoff cannot move past that time. For example, with now 10,000, age
+	// 3,000 and a jump of 5,000 after 9,000, the cutoff moves from 7,000 to 9,000, not to 12,000.
 	cutoff, limit := now-age, int64(math.MaxInt64)
 	for _, j := range slices.Backward(t.orZero().Confirmed) {
 		if cutoff > j.After {
@@ -100,14 +107,15 @@ func (t *Timeline) Cutoff(now, age int64) int64 {
 	return min(cutoff, limit)
 }
 
-// WallDeadline returns the elapsed time at which an absolute expiry time, in Unix milliseconds, is reached. It is
-// positive. A pending jump can only postpone it.
+// WallDeadline returns the elapsed time at which the absolute expiry time wall, in Unix milliseconds, is reached. The result is
+// always positive. A pending jump can postpone the deadline, but never brings it forward.
 func (t *Timeline) WallDeadline(wall int64) int64 {
 	return max(add(wall, -t.orZero().Offset-t.ExpirySkew()), 1)
 }
 
-// ExpirySkew returns the wall-clock time that absolute expiry uses minus the effective one. It is never positive: a
-// backward jump counts at once, and a forward jump only when it has lasted, even if it cancels a backward one.
+// ExpirySkew returns the wall-clock time that absolute expiry uses minus the effective wall-clock time, in milliseconds. The skew
+// is never positive: a backward jump counts immediately, but a forward jump counts only once confirmed, even if it cancels a
+// backward jump.
 func (t *Timeline) ExpirySkew() int64 {
 	skew := min(t.PendingSize(), 0)
 	if r := t.orZero().Reversal; r != nil {
@@ -141,8 +149,8 @@ func (t *Timeline) PendingSize() (sum int64) {
 	return sum
 }
 
-// PendingAging returns the milliseconds that the Observed pending jumps will add to ages if they last. That excludes
-// downtime, backward jumps, and the correction of clocks that were behind.
+// PendingAging returns the milliseconds that the Observed pending jumps will add to ages once confirmed. That excludes downtime,
+// backward jumps, and the correction of clocks that were behind.
 func (t *Timeline) PendingAging() int64 {
 	next := t.clone()
 	for _, j := range next.Pending {
@@ -153,15 +161,16 @@ func (t *Timeline) PendingAging() int64 {
 	return next.skipped(math.MinInt64) - t.skipped(math.MinInt64)
 }
 
-// Skew returns how far a wall-clock time is ahead of the effective wall-clock time at now.
+// Skew returns the milliseconds by which wall is ahead of the effective wall-clock time at the elapsed time now.
 func (t *Timeline) Skew(wall, now int64) int64 { return wall - now - t.orZero().Offset }
 
-// WithJump returns the timeline with a newly detected jump. The jump first cancels pending jumps in the opposite
-// direction, newest first. The remainder becomes pending.
+// WithJump returns a copy of t that includes the newly detected jump j. j first cancels pending jumps in the opposite direction,
+// newest first, and the remainder of j becomes pending. For example, with +60 s pending, a jump of -20 s leaves +40 s pending,
+// and a jump of -90 s leaves -30 s.
 func (t *Timeline) WithJump(j Jump) *Timeline {
 	next := t.clone()
 	if next.Reversal != nil {
-		// The jump may restore one that was just canceled, so it must not age what was stored since that one.
+		// j may restore a jump that was just canceled, so j must not age anything that was stored since the canceled jump.
 		j.After = min(j.After, next.Reversal.After)
 	}
 	for n := len(next.Pending); n > 0 && abs(j.Size) > Tolerance; n-- {
@@ -186,7 +195,7 @@ func (t *Timeline) WithJump(j Jump) *Timeline {
 	case n < maxJumps:
 		next.Pending = append(next.Pending, j)
 	default:
-		// The list is full. Merge j into the newest jump, whose wait starts again.
+		// The list is full. Merge j into the newest jump, and restart that jump's wait for confirmation.
 		next.Pending[n-1].Size += j.Size
 		next.Pending[n-1].Seen = j.Seen
 		next.Pending[n-1].Observed = next.Pending[n-1].Observed || j.Observed
@@ -194,13 +203,13 @@ func (t *Timeline) WithJump(j Jump) *Timeline {
 	return next
 }
 
-// Confirm returns the timeline in which the pending jumps and the reversal detected at or before seenBy have taken
-// effect. It returns t if there are none.
+// Confirm returns a timeline in which the pending jumps and the Reversal that were detected at or before the elapsed time seenBy
+// have taken effect. It returns t if there is nothing to confirm.
 func (t *Timeline) Confirm(seenBy int64) *Timeline {
 	if t == nil {
 		return t
 	}
-	// A reversal that has lasted takes effect by being dropped, which lifts its limit on absolute expiry.
+	// Confirming a Reversal means dropping it, which lifts the limit on absolute expiry.
 	reversed := t.Reversal != nil && t.Reversal.Seen <= seenBy
 	if !reversed && (len(t.Pending) == 0 || t.Pending[0].Seen > seenBy) {
 		return t
@@ -216,24 +225,24 @@ func (t *Timeline) Confirm(seenBy int64) *Timeline {
 	return next
 }
 
-// AssumeConfirmed returns the timeline as it will be if everything that is pending lasts. It returns t if t is Settled.
-// The clocks may be wrong, so nothing may be deleted because of it.
+// AssumeConfirmed returns the timeline that results if all pending jumps and the Reversal are confirmed, or t if t is Settled.
+// The clocks may still be wrong, so callers must not delete anything based on the result.
 func (t *Timeline) AssumeConfirmed() *Timeline { return t.Confirm(math.MaxInt64) }
 
-// confirm makes a jump effective. All of it moves Offset, but only the part that was time passing adds to ages.
+// confirm makes j effective. The whole jump is added to Offset, but only the part that represents real time passing adds to ages.
 func (t *Timeline) confirm(j Jump) {
 	passed := j.Size
 	switch {
 	case j.Size < 0:
-		// Ages never decrease. Remember the step, so that its correction does not count as time passing.
+		// Ages never decrease. Remember the backward step, so that a later correction does not count as time passing.
 		t.SetBack -= j.Size
 	case j.After+t.Offset < unsetClock:
 		// The clocks were set for the first time, which says nothing about how much time has passed.
 		passed = 0
 		t.SetBack = 0
 	case j.Size >= t.SetBack/2:
-		// Clocks that were set back have probably been corrected, which is not time passing. A much smaller jump is
-		// more likely downtime.
+		// The jump probably corrects clocks that were set back, so that part is not time passing. A jump of less than half of
+		// SetBack is more likely downtime.
 		undone := min(j.Size, t.SetBack)
 		passed = j.Size - undone
 		t.SetBack -= undone
@@ -264,7 +273,7 @@ func (t *Timeline) clone() *Timeline {
 
 func abs(n int64) int64 { return max(n, -n) }
 
-// add returns a+b, or math.MaxInt64 if that overflows. Clients choose ages and expiry times.
+// add returns a+b, or math.MaxInt64 if the sum overflows. Overflow is possible because clients choose ages and expiry times.
 func add(a, b int64) int64 {
 	if b > 0 && a > math.MaxInt64-b {
 		return math.MaxInt64

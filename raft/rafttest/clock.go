@@ -30,7 +30,7 @@ func (c *Clock) Set(d time.Duration) {
 	c.stoppedAt = time.Time{}
 }
 
-// Stop stops the clock.
+// Stop freezes the clock at the time that it shows, until the next call of Set.
 func (c *Clock) Stop() {
 	now := c.Now()
 	c.mu.Lock()

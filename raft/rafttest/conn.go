@@ -18,7 +18,7 @@ var errReset = errors.New("connection reset")
 // conn is one end of a connection.
 type conn struct {
 	net                   *Network
-	local, remote         string // the hosts
+	local, remote         string // host names
 	localAddr, remoteAddr addr
 	in, out               *pipe
 	peer                  *conn
@@ -37,7 +37,7 @@ func (c *conn) Close() error {
 	return nil
 }
 
-// CloseWrite is like that of net.TCPConn.
+// CloseWrite closes only the sending direction, like net.TCPConn.CloseWrite.
 func (c *conn) CloseWrite() error {
 	c.out.closeWrite()
 	return nil
@@ -78,7 +78,7 @@ func (c *conn) SetWriteDeadline(t time.Time) error {
 
 // pipe is one direction of a connection.
 type pipe struct {
-	route route // of its connection; guarded by Network.mu
+	route route // the route of the pipe's connection; guarded by Network.mu
 
 	mu            sync.Mutex
 	changed       *sync.Cond
@@ -170,7 +170,7 @@ func (p *pipe) write(b []byte) (int, error) {
 	}
 }
 
-// due returns the arrival time of bytes written now, which is never before that of earlier bytes.
+// due returns the arrival time of bytes that are written now. They never overtake earlier bytes, even if the delay was lowered.
 func (p *pipe) due() time.Time {
 	t := time.Now().Add(p.delay)
 	if n := len(p.parts); n > 0 && p.parts[n-1].due.After(t) {

@@ -8,8 +8,8 @@ import (
 	"time"
 )
 
-// Network connects hosts by name. Each ordered pair of hosts is a link. Bytes sent over a blocked link arrive when it
-// is unblocked, as with TCP retransmission, so a stream never has a hole.
+// Network is an in-memory network that connects hosts by name. Each ordered pair of hosts is a link. Bytes sent over a blocked
+// link arrive when the link is unblocked, as with TCP retransmission, so a stream never has a gap.
 //
 // An address is a host's name, or host:port for a host with several listeners.
 type Network struct {
@@ -22,7 +22,7 @@ type Network struct {
 	delay        time.Duration
 }
 
-// route stands for the connections that one host makes to one address.
+// route identifies the connections that one host makes to one address.
 type route struct{ from, address string }
 
 // link is one direction between two hosts.
@@ -55,7 +55,7 @@ func (n *Network) linkLocked(from, to string) *link {
 	return l
 }
 
-// Listen makes an address reachable, and replaces its previous listener.
+// Listen returns a listener for an address, and replaces any previous listener of that address.
 func (n *Network) Listen(address string) net.Listener {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -64,7 +64,7 @@ func (n *Network) Listen(address string) net.Listener {
 	return l
 }
 
-// Dialer returns a dial function for a host.
+// Dialer returns a function that dials from the given host. A dial waits while the link is blocked in either direction.
 func (n *Network) Dialer(from string) func(context.Context, string) (net.Conn, error) {
 	return func(ctx context.Context, to string) (net.Conn, error) { return n.dial(ctx, from, to) }
 }
@@ -83,7 +83,7 @@ func (n *Network) dial(ctx context.Context, from, address string) (net.Conn, err
 			up = back.up
 		}
 		if mayLeave && !n.blockedLocked(back) {
-			break // keeps the lock
+			break // with n.mu still held
 		}
 		n.mu.Unlock()
 		select {
@@ -123,8 +123,8 @@ func (n *Network) Block(from, to string) { n.set(from, to, func(l *link) { l.blo
 // Unblock undoes Block.
 func (n *Network) Unblock(from, to string) { n.set(from, to, func(l *link) { l.blocked = false }) }
 
-// SetPortBlocked stops or restores the connections that a host makes to an address of the form host:port, as a rule of a
-// firewall does. The connections that the other host makes are not affected.
+// SetPortBlocked blocks or unblocks the connections that a host makes to an address of the form host:port, like a firewall rule.
+// Connections that are dialed in the opposite direction are not affected.
 func (n *Network) SetPortBlocked(from, address string, isBlocked bool) {
 	to, _, _ := net.SplitHostPort(address)
 	n.mu.Lock()
@@ -134,7 +134,7 @@ func (n *Network) SetPortBlocked(from, address string, isBlocked bool) {
 	n.applyLocked(n.linkLocked(to, from))
 }
 
-// Unplug stops all traffic to and from a host until Plug, regardless of its links. It simulates a power loss.
+// Unplug simulates a power loss. It stops all traffic to and from a host until Plug, regardless of the state of the links.
 func (n *Network) Unplug(host string) { n.setUnplugged(host, true) }
 
 // Plug undoes Unplug.
@@ -210,7 +210,7 @@ func (n *Network) set(from, to string, f func(*link)) {
 	n.applyLocked(l)
 }
 
-// applyLocked passes the state of a link on to its pipes and to blocked dialers.
+// applyLocked copies the settings of a link to the link's pipes. Unless the link is blocked, it also wakes the waiting dialers.
 func (n *Network) applyLocked(l *link) {
 	blocked := n.blockedLocked(l)
 	if !blocked {
@@ -230,7 +230,8 @@ func (n *Network) remove(c *conn) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	delete(n.conns, c)
-	// The pipes stay until both ends have closed, so that a close crosses a blocked link once that is unblocked.
+	// Keep the pipes on their links until both ends have closed, so that a close still reaches the peer when a blocked link is
+	// unblocked.
 	if _, isOpen := n.conns[c.peer]; isOpen {
 		return
 	}

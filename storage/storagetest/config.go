@@ -11,9 +11,9 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Config returns a configuration for tests. It has tiny segments and memtables so that collections and compactions occur,
-// no reserve file, and polling intervals of a few milliseconds. Its Fatal fails the test and exits the calling goroutine. A test
-// that expects a fatal error should use NewFatal.
+// Config returns a configuration for tests. It has tiny segments and memtables, so that collections and compactions occur, no
+// reserve file, and polling intervals of a few milliseconds. The Fatal function fails the test and exits the calling goroutine,
+// so a test that expects a fatal error should use NewFatal.
 func Config(t testing.TB, fs *FS, dir string) storage.Config {
 	return storage.Config{
 		Dir: dir, FS: fs.Handle(), Cluster: "cluster", Node: "node",
@@ -39,8 +39,8 @@ func (w testWriter) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// Fatal records a call to storage.Config.Fatal. The goroutine that triggered it never returns from the Store, as if the
-// process had exited.
+// Fatal records a call to storage.Config.Fatal. The goroutine that hit the fatal error stays blocked in the Store forever, as if
+// the process had exited.
 type Fatal struct {
 	once sync.Once
 	done chan struct{}

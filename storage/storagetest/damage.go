@@ -9,7 +9,7 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// Files returns the sorted paths of the files of a class in a data directory. For numbered files that is oldest first.
+// Files returns the sorted paths of the files of a class in a data directory. Numbered files are therefore listed oldest first.
 func (fs *FS) Files(t testing.TB, dir string, class Class) []string {
 	t.Helper()
 	var found []string

@@ -63,9 +63,9 @@ func OnDisk() *FS { return &FS{base: vfs.Default, faults: faultfs.New(vfs.Defaul
 // Handle returns the value for storage.Config.FS.
 func (fs *FS) Handle() storage.FS { return disk.New(fs.faults, fs.reached) }
 
-// Crash returns a copy of the file system as a power loss would leave it. It has everything that was synced, and each
-// other block and directory entry with the given probability. The copy has no faults. The original keeps working, so
-// its Store can still be closed.
+// Crash returns a copy of the file system as a power loss would leave it. The copy has everything that was synced. Each unsynced
+// block and directory entry survives with a probability of unsyncedPercent. The copy has no injected faults. The original file
+// system keeps working, so that the test can still close the Store.
 func (fs *FS) Crash(unsyncedPercent int, seed uint64) *FS {
 	return newMemory(fs.mem.CrashClone(vfs.CrashCloneCfg{
 		UnsyncedDataPercent: unsyncedPercent,
@@ -76,10 +76,10 @@ func (fs *FS) Crash(unsyncedPercent int, seed uint64) *FS {
 // Kill returns a copy of the file system as a killed process would leave it, with everything that was written.
 func (fs *FS) Kill() *FS { return fs.Crash(100, 0) }
 
-// Inject adds a fault, and remove removes it.
+// Inject adds a fault and returns a function that removes the fault.
 func (fs *FS) Inject(f Fault) (remove func()) { return fs.faults.Inject(f) }
 
-// Clear removes all faults. Operations that already hang stay blocked on their channel.
+// Clear removes all faults. Operations that already hang stay blocked until Fault.Hang is closed.
 func (fs *FS) Clear() { fs.faults.Clear() }
 
 // Hits returns the number of operations that faults have affected.
@@ -89,15 +89,16 @@ func (fs *FS) Hits() int { return fs.faults.Hits() }
 // usage at all.
 func (fs *FS) SetFree(bytes int64) { fs.faults.SetFree(bytes) }
 
-// CapFree is SetFree, except that removing files does not raise the free bytes above that number. That simulates another
-// program that takes all the space that the store frees.
+// CapFree is like SetFree, except that removing files does not raise the free space above bytes. That simulates another program
+// that takes all the space that the store frees.
 func (fs *FS) CapFree(bytes int64) { fs.faults.CapFree(bytes) }
 
 // Free returns the number of free bytes, or -1 if there is no limit.
 func (fs *FS) Free() int64 { return fs.faults.Free() }
 
-// At calls fn once, when the crash point is reached after being skipped skip times. It panics if the point does not
-// exist. fn runs on the goroutine that reached the point, with locks held. It may call Crash, but not the Store.
+// At calls fn once, at the named crash point, after ignoring the first skip times that the point is reached. It panics if the
+// point is not in Points. fn runs on the goroutine that reached the point, with the Store's locks held, so fn may call Crash but
+// must not call the Store.
 func (fs *FS) At(point string, skip int, fn func()) {
 	if !slices.Contains(Points, point) {
 		panic(fmt.Sprintf("storagetest: no crash point %q", point))
@@ -129,7 +130,7 @@ func (fs *FS) reached(point string) {
 	}
 }
 
-// CrashAt calls Crash when the point is reached after being skipped skip times, and sends the result on the channel.
+// CrashAt calls Crash at the named crash point, and sends the result on the returned channel. skip is as for At.
 func (fs *FS) CrashAt(point string, skip, unsyncedPercent int, seed uint64) <-chan *FS {
 	ch := make(chan *FS, 1)
 	fs.At(point, skip, func() { ch <- fs.Crash(unsyncedPercent, seed) })

@@ -15,5 +15,5 @@ var Points = []string{
 	"flush.before", "flush.done",
 	"record.committed", "record.durable",
 	"import.table",                                                          // a staged table was closed, or the last chunk was staged
-	"import.before", "import.ingested", "import.replaced", "import.cleaned", // Finish
+	"import.before", "import.ingested", "import.replaced", "import.cleaned", // Import.Finish
 }

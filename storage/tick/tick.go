@@ -1,11 +1,12 @@
-// Package tick schedules periodic work at multiples of its interval on the wall clock. It also has the two other things
-// that a background loop needs: [Sleep] and [Wake].
+// Package tick schedules periodic work at multiples of its interval on the wall clock. The package also has two other helpers for
+// background loops: [Sleep] and [Wake].
 //
-// An idle node spends most of its CPU time on waking up and going back to sleep, not on the work in between. Tickers
-// that start at arbitrary times each cause their own wake-ups. Aligned ones share them, also with the messages from
-// other nodes if the clocks agree. Prefer multiples of 200 ms for intervals.
+// An idle node spends most of its CPU time on waking up and going back to sleep, not on the work in between. Tickers that start
+// at arbitrary times each cause separate wake-ups, but aligned tickers fire together. For example, tickers of 200 ms and 1 s wake
+// the process five times per second when aligned, instead of six. If the nodes' clocks agree, periodic messages from other nodes
+// arrive during the same wake-ups. Prefer multiples of 200 ms for intervals.
 //
-// Nothing depends on the wall clock being right: a wait is measured on the monotonic clock and never exceeds its
+// Nothing depends on the wall clock being right, because a wait is measured on the monotonic clock and never exceeds the
 // interval. A step of the wall clock only shortens one wait.
 package tick
 
@@ -33,7 +34,7 @@ func Every(ctx context.Context, interval time.Duration, f func()) {
 	})
 }
 
-// Poll is like Every, but after a call of f that reports idle, it waits for the next multiple of idleInterval instead.
+// Poll is like Every, but when f reports idle, the next call of f is at the next multiple of idleInterval instead.
 func Poll(ctx context.Context, interval, idleInterval time.Duration, f func() (idle bool)) {
 	timer := time.NewTimer(Until(interval))
 	defer timer.Stop()
@@ -61,8 +62,8 @@ func Sleep(ctx context.Context, d time.Duration) bool {
 	}
 }
 
-// Wake wakes the goroutine that receives from ch, which must have a capacity of 1. It never blocks: calls between two
-// receives are merged into one.
+// Wake wakes the goroutine that receives from ch, which must have a capacity of 1. Wake never blocks: several calls between two
+// receives cause a single wake-up.
 func Wake(ch chan<- struct{}) {
 	select {
 	case ch <- struct{}{}:

@@ -12,7 +12,7 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Group is the log that holds the node's journal. Groups opened with raft.Node.Group have IDs below FirstReservedGroup.
+// Group is the ID of the log that holds the node's journal. Groups opened with raft.Node.Group have IDs below FirstReservedGroup.
 const (
 	Group              = 0xFFFFFFFF
 	FirstReservedGroup = 0xFFFFFF00
@@ -30,38 +30,39 @@ type Record struct {
 	Seen map[string]membership.Incarnation `json:",omitempty"`
 	// Observed holds the observations of each peer directory at the time contact was lost; see package membership.
 	Observed map[string]membership.Observations `json:",omitempty"`
-	// Member holds, by group, the latest committed configuration that included this replica. A directory that comes
-	// back after its removal needs it to detect that, since Raft does not contact it.
+	// Member holds, by group, the latest committed configuration that included this node's replica. A directory that returns
+	// after being removed needs Member to detect the removal, because Raft does not contact a removed replica.
 	Member map[uint32]MemberRecord `json:",omitempty"`
-	// Removed holds the groups that have removed this replica, with a message for the operator.
+	// Removed holds the groups that have removed this node's replica, each with a message for the operator.
 	Removed map[uint32]string `json:",omitempty"`
 	// Reseeded holds the applied index of each group at the time its damaged log was discarded. Up to that index the
 	// state may be ahead of the log.
 	Reseeded map[uint32]uint64 `json:",omitempty"`
-	// Recovering is set from the first write of a recovery or a restore until the last one; see raft.Recover.
+	// Recovering is set from the first write of a recovery or a restore until the last write; see raft.Recover.
 	Recovering bool `json:",omitempty"`
-	// Survivor describes this directory as it was before the recovery. It is set together with Recovering.
+	// Survivor describes this directory before the recovery, and is set together with Recovering.
 	Survivor membership.Survivor `json:",omitzero"`
-	// Inventory describes the replicas in terms of the old formation, whose indexes a recovery overwrites. It is set
-	// together with Recovering, and remains until the recovered node first serves. Replace it instead of modifying it.
+	// Inventory describes the replicas by their terms and indexes in the old formation, which a recovery overwrites. Inventory is
+	// set together with Recovering, and remains until the recovered node first serves. Copies of a Record share the value, so
+	// replace the pointer instead of modifying the value.
 	Inventory *membership.Inventory `json:",omitempty"`
 }
 
 // Version is the only Record.Version that this binary reads and writes.
 const Version = 1
 
-// MemberRecord is the index of the latest configuration known to include a replica.
+// MemberRecord holds a replica's ID, and the index of the latest configuration known to include that replica.
 type MemberRecord struct {
 	Replica string
 	Index   uint64
 }
 
-// Journal stores the Record as entries of a reserved log, because the state database does not sync its writes.
-// It is not safe for concurrent use.
+// Journal stores the Record as entries of a reserved log, because the state database does not sync its writes. A Journal is not
+// safe for concurrent use.
 type Journal struct {
 	log     *storage.Log
 	rec     Record
-	written []byte // the result of the last Update
+	written []byte // the encoded record that Update last wrote
 }
 
 // Open reads the record from the log of Group. An empty log gives an empty record. The error is a
@@ -89,8 +90,8 @@ func Open(log *storage.Log) (*Journal, error) {
 	return j, nil
 }
 
-// damagedJournal adds a remedy to the error of a truncated journal. Peers cannot restore the promises and observations
-// that it held.
+// damagedJournal adds a remedy to the error of a truncated journal. The whole directory must be replaced, because peers cannot
+// restore the lost promises and observations.
 func damagedJournal(err error) error {
 	var d *storage.DamagedError
 	if !errors.As(err, &d) {
@@ -117,7 +118,7 @@ func (j *Journal) Update(change func(r *Record)) error {
 		return fmt.Errorf("encode journal: %w", err)
 	}
 	if bytes.Equal(b, j.written) {
-		return nil // on a slow disk, retried requests queue up with the same change
+		return nil // skip the sync: on a slow disk, retried requests queue up with the same change
 	}
 	index := j.log.Last() + 1
 	if err := j.log.Append([]storage.Entry{{Index: index, Term: 1, Data: b}}); err != nil {

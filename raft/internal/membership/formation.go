@@ -11,22 +11,23 @@ import (
 	"strings"
 )
 
-// A cluster forms once, by itself, from empty directories that start in any order:
+// Formation lets nodes with empty data directories start in any order and create exactly one cluster, without an operator's
+// command. Each directory moves through these states:
 //
 //	empty           -> promised  all configured peers are live, have the same peer list, and have never been in a
-//	                             cluster; this node promises the list of directories that it sees
-//	promised        -> formed    all peers have promised the same list, or one has formed with it
+//	                             cluster; this node promises to form only with the directories that it sees
+//	promised        -> formed    all peers have promised the same list, or a peer has formed with that list
 //	empty, promised -> joined    a peer belongs to a formed cluster that does not include this directory
 //	restored        -> formed    all configured peers are live, have the same peer list, and are empty or promised
 //
-// Each step is synced before it is reported, and a promise is never withdrawn. So two different lists that share a
-// directory cannot both form. Once formed, each founder writes the list as its first Raft configuration. A replica that
-// joined starts empty and waits for the leaders to add it.
+// A node syncs each step before reporting it, and never withdraws a promise. Two different lists that share a directory therefore
+// cannot both form. The directories in the list are the founders, and each founder writes the list as its first Raft
+// configuration. A node that joins later starts with empty replicas, and waits for the leaders to add them.
 //
-// An emptied directory is a new replica: it joins, and can never vote under the old ID. Two emptied nodes of three
-// cannot form a cluster while the third is down, since that would be a second cluster without the data.
+// An emptied directory gets a new ID, so it joins as a new replica and can never vote under the old ID. For example, if nodes a
+// and b are emptied while c is down, a and b wait for c. Forming without c would create a second cluster without the data.
 
-// State is how far a directory has come in the steps above.
+// State is a directory's state in the formation protocol above.
 type State string
 
 // The states. Their values are stored in the journal, and sent in statuses.
@@ -38,17 +39,19 @@ const (
 	StateRestored State = "restored" // filled from a backup; see raft.Recover
 )
 
-// Membership is a node's formation state. Directories are named "name/directory ID".
+// Membership is a node's formation state. A formation is one life of a cluster, from its first start, a recovery or a restore
+// until the next. Directories are named "name/directory ID".
 type Membership struct {
 	State     State    `json:",omitempty"`
 	Initial   []string `json:",omitempty"` // the promised or founding directories, sorted
 	Formation string   `json:",omitempty"` // unique ID of the formed cluster
 
-	Generation   uint64     `json:",omitempty"` // see raft.Formation
-	Predecessors []string   `json:",omitempty"` // see raft.Formation
-	NoPeerJoined bool       `json:",omitempty"` // this directory was recovered, and has not met another member since
-	Pending      bool       `json:",omitempty"` // this directory was recovered, and no replica has started since
-	Survivors    []Survivor `json:",omitempty"` // for each predecessor, the directory that it was recovered from
+	Generation   uint64   `json:",omitempty"` // see raft.Formation
+	Predecessors []string `json:",omitempty"` // see raft.Formation
+	NoPeerJoined bool     `json:",omitempty"` // this directory was recovered, and has not met another member since
+	Pending      bool     `json:",omitempty"` // This directory was recovered, and has not started a replica yet; see lineage.go.
+	// For each entry of Predecessors, the directory that the recovery of that formation ran on.
+	Survivors []Survivor `json:",omitempty"`
 }
 
 // Member reports whether the directory has formed or joined a cluster.
@@ -61,7 +64,7 @@ func (m Membership) Joined() Membership {
 	return m
 }
 
-// Founder reports whether directory self is one of those that formed the cluster.
+// Founder reports whether directory self took part in forming the cluster.
 func (m Membership) Founder(self string) bool {
 	return m.State == StateFormed && slices.Contains(m.Initial, self)
 }
@@ -83,15 +86,15 @@ var (
 	errTwoClusters  = errors.New("peers belong to different clusters with the same name")
 )
 
-// Advance returns the next formation state given the live peers, or m if no step is possible. An error describes a
-// condition that the operator must fix. self is this directory, names holds the configured nodes including this one,
-// sorted, and peers is keyed by node name.
+// Advance returns the next formation state given the live peers, or m if no step is possible. An error describes a condition that
+// the operator must fix. self is the local directory, names holds the sorted names of the configured nodes including the local
+// node, and peers is keyed by node name.
 func (m Membership) Advance(cluster, self string, names []string, peers map[string]PeerView) (Membership, error) {
 	if m.Member() {
 		return m, nil
 	}
-	// An existing cluster takes precedence over forming one. A restored directory must not join it, because it has data
-	// of its own.
+	// Joining an existing cluster takes precedence over forming a new cluster. A restored directory must not join, because it has
+	// data of its own.
 	if m.State == StateRestored {
 		if err := checkEmpty(peers); err != nil {
 			return m, err
@@ -115,12 +118,12 @@ func (m Membership) Advance(cluster, self string, names []string, peers map[stri
 		initial = append(initial, p.Self)
 	}
 	if len(initial) > maxMembers {
-		// Only founders get here. A node that joins may list more nodes, since it can be replacing one of them.
+		// The limit applies only to founders. A joining node may list more nodes, because it may be replacing a member.
 		return m, fmt.Errorf("%w: %d are listed in cluster.nodes; list at most %d", errTooManyFounders, len(initial), maxMembers)
 	}
 	slices.Sort(initial)
 	if m.State == StateRestored {
-		// The restore has made this directory the only founder, so it needs no promises. The peers join it.
+		// The restore has made this directory the only founder, so no promises are needed. The peers join afterwards.
 		m.State = StateFormed
 		return m, nil
 	}
@@ -128,7 +131,7 @@ func (m Membership) Advance(cluster, self string, names []string, peers map[stri
 		return Membership{State: StatePromised, Initial: initial}, nil
 	}
 	if !slices.Equal(m.Initial, initial) {
-		// This node cannot promise the new list, because the old one may have formed on another node.
+		// This node cannot promise the new list, because another node may have formed with the old list.
 		return m, fmt.Errorf("%w: promised %s, but found %s", errHalfFormed, strings.Join(m.Initial, ","), strings.Join(initial, ","))
 	}
 	for _, p := range peers {
@@ -139,8 +142,8 @@ func (m Membership) Advance(cluster, self string, names []string, peers map[stri
 	return Membership{State: StateFormed, Initial: m.Initial, Formation: FormationID(cluster, m.Initial)}, nil
 }
 
-// CheckShards returns an error if a directory that is not a member yet must not advance, because its live peers have
-// another number of shards. A number of 0 is unknown, and agrees with any other.
+// CheckShards returns an error if the live peers have a different number of shards, in which case a directory that is not a
+// member yet must not call Advance. A number of 0 means unknown, and agrees with any number.
 func (m Membership) CheckShards(shards uint32, peers map[string]PeerView) error {
 	var memberErr, founderErr error
 	for _, name := range slices.Sorted(maps.Keys(peers)) {
@@ -148,13 +151,13 @@ func (m Membership) CheckShards(shards uint32, peers map[string]PeerView) error 
 		agrees := p.Shards == shards || p.Shards == 0 || shards == 0
 		switch {
 		case agrees && p.Membership.Member():
-			// One member is enough, so that another node with a wrong number cannot keep this one out.
+			// One agreeing member is enough, so that a misconfigured peer cannot prevent this node from joining.
 			return nil
 		case p.Membership.Member():
 			memberErr = fmt.Errorf("cluster.shards is %d, but the cluster has %d according to node %s; "+
 				"set cluster.shards to %[2]d and restart this node", shards, p.Shards, name)
 		case !agrees && m.State == StateRestored:
-			// The peer would not join, so this node could accept messages as the only voter.
+			// The peer would never join, so this node could end up accepting messages as the only voter.
 			return fmt.Errorf("cluster.shards is %d on %s, but the backup has %d; set it to %[3]d there, and restart that node",
 				p.Shards, name, shards)
 		case !agrees && founderErr == nil:
@@ -195,7 +198,7 @@ func (m Membership) join(self string, peers map[string]PeerView) (next Membershi
 		found = true
 		next = f.Joined()
 		if slices.Contains(f.Initial, self) {
-			// A founder synced its promise before the cluster formed. A directory that lacks it has been rolled back.
+			// Every founder synced its promise before the cluster formed, so a founder without the promise was rolled back.
 			if m.State != StatePromised || !slices.Equal(m.Initial, f.Initial) {
 				return m, true, errOldDirectory
 			}

@@ -1,10 +1,10 @@
 package membership
 
-// Nodes refer to each other by three names. Each extends the one before:
+// Nodes refer to each other by three kinds of name. Each kind extends the previous kind:
 //
-//	node       a          chosen by the operator; a later machine may use it again
+//	node       a          chosen by the operator; a later machine may reuse the name
 //	directory  a/3f9c     the node and the random ID of its data directory
-//	server ID  a/3f9c.0   the directory and the generation of one group's log; it names a replica, and is never reused
+//	server ID  a/3f9c.0   the directory and the generation of one group's log; names a replica, and is never reused
 
 import (
 	"fmt"
@@ -18,8 +18,8 @@ func NodeOf(self string) string {
 	return name
 }
 
-// ServerID returns the Raft ID of a replica: its node, its directory and the generation of the group's log. A new
-// directory or a discarded log gets a new ID, so that it never votes as its predecessor.
+// ServerID returns the Raft ID of the replica in directory self whose log has the given generation. A new directory or a
+// discarded log results in a new ID, so that the new replica never votes as its predecessor.
 func ServerID(self string, generation uint32) string { return fmt.Sprintf("%s.%d", self, generation) }
 
 // DirectoryOf returns the "name/directory ID" in a server ID.
@@ -30,7 +30,7 @@ func DirectoryOf(server string) string {
 	return server
 }
 
-// ValidName reports whether s is a valid node name. In particular it cannot contain the "/" of a server ID.
+// ValidName reports whether s is a valid node name. In particular, a name cannot contain the "/" of a server ID.
 func ValidName(s string) bool {
 	return s != "" && len(s) <= 128 && strings.IndexFunc(s, func(r rune) bool {
 		return !((r >= 'a' && r <= 'z') || (r >= 'A' && r <= 'Z') || (r >= '0' && r <= '9') || r == '-' || r == '_' || r == '.')

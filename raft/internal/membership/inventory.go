@@ -6,25 +6,25 @@ import (
 	"time"
 )
 
-// Inventory describes a data directory that no node is using. It is stored as JSON.
+// Inventory describes the data directory of a stopped node, so that a recovery can compare directories. It is stored as JSON.
 type Inventory struct {
 	Cluster   string
-	Formation string // its ID
+	Formation string // the formation's ID
 	Directory string // "name/directory ID"
-	// NextRun is the incarnation number that the directory has at its next start. Seen holds the latest one that it knows
-	// of each other directory.
+	// NextRun is the incarnation number that the directory will have at its next start. Seen holds the latest known incarnation
+	// number of each other directory.
 	NextRun uint64
 	Seen    map[string]uint64 `json:",omitempty"`
 	Roster  Roster
-	// Copies holds the replicas that the node had when it stopped, by group. Replaced holds what a recovery has put in
-	// their place since.
+	// Copies holds the replicas that the node had when it stopped, by group. Replaced holds the copies with which a recovery has
+	// since overwritten those replicas.
 	Copies   map[uint32]Copy
 	Replaced map[uint32]Copy `json:",omitempty"`
 	// Commits holds the highest commit that another member has reported for each group.
 	Commits map[uint32]Commit `json:",omitempty"`
 }
 
-// Commit is a commit index and the node that has reported it.
+// Commit is a commit index and the node that reported the index.
 type Commit struct {
 	Index uint64
 	Node  string
@@ -41,16 +41,16 @@ func (v Inventory) CurrentCopy(group uint32) Copy {
 	return v.Copies[group]
 }
 
-// Copy describes one replica. The zero value is an absent one.
+// Copy describes one replica. The zero value means that the replica is absent.
 type Copy struct {
 	Replica     string    `json:",omitempty"` // server ID
 	Term, Index uint64    `json:",omitempty"` // of the last entry
 	LastWrite   time.Time `json:",omitzero"`  // when the leader wrote that entry; zero if unknown
 	Voters      []string  `json:",omitempty"` // server IDs in the latest configuration, committed or not
-	Damage      string    `json:",omitempty"` // what the replica has lost
+	Damage      string    `json:",omitempty"` // describes what the replica has lost, or ""
 }
 
-// Usable reports whether the copy exists and is not damaged. It may still be partial or old.
+// Usable reports whether the copy exists and is not damaged. A usable copy may still be partial or old.
 func (c Copy) Usable() bool { return c.Index > 0 && c.Damage == "" }
 
 // Newer reports whether c is more up to date than other, as in section 5.4.1 of the Raft paper. The term comes first,
@@ -59,5 +59,5 @@ func (c Copy) Newer(other Copy) bool {
 	return cmp.Or(cmp.Compare(c.Term, other.Term), cmp.Compare(c.Index, other.Index)) > 0
 }
 
-// complete reports whether the replica was promoted, which happens only once it has caught up.
+// complete reports whether the replica was promoted to a voter, which proves that it had caught up with its leader.
 func (c Copy) complete() bool { return c.Usable() && slices.Contains(c.Voters, c.Replica) }

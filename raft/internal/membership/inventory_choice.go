@@ -5,29 +5,29 @@ import (
 	"slices"
 )
 
-// Inventories describes the directories that a recovery can choose from. The first is the one that is being recovered.
+// Inventories describes the directories that a recovery can choose from. The first element is the directory being recovered.
 type Inventories []Inventory
 
-// Choice is the best copy of a group, and what is known about it.
+// Choice is the best copy of a group, and what is known about that copy.
 type Choice struct {
-	Copy       // that of the first directory if none is usable
-	Source int // the index of its directory in Inventories
+	Copy       // the first directory's copy if none is usable
+	Source int // the index of the copy's directory in Inventories
 
-	// Complete means that the copy is at least as new as one that had caught up with its leader.
+	// Complete means that the copy is at least as new as some replica that had caught up with its leader.
 	Complete bool
-	// Confirmed means that the copy has every committed entry: a majority of its voters have nothing newer, so it could
-	// win an election.
+	// Confirmed means that the copy has every committed entry: a majority of the copy's voters have nothing newer, so the copy
+	// could win an election.
 	Confirmed bool
 	// Stale means that the group has moved away from all the nodes that have a complete copy.
 	Stale bool
 
 	Holders   []string // the members that stored the group, sorted
 	Unchecked []string // the members without an inventory that may have a better copy; empty if Confirmed
-	Commit    Commit   // the highest that is known
+	Commit    Commit   // the highest commit index in any inventory
 }
 
-// Check returns an error unless all directories share the history of the first. Otherwise their indexes, and the IDs
-// in their states, are unrelated.
+// Check returns an error unless all directories belong to the same cluster and formation as the first directory. Log indexes, and
+// the IDs stored in the groups' replicated states, are comparable only within one formation.
 func (s Inventories) Check() error {
 	own := s[0]
 	for _, v := range s[1:] {
@@ -42,7 +42,7 @@ func (s Inventories) Check() error {
 	return nil
 }
 
-// Roster returns the newest Roster that a directory knows.
+// Roster returns the newest Roster in any of the inventories.
 func (s Inventories) Roster() Roster {
 	newest := s[0].Roster
 	for _, v := range s[1:] {
@@ -53,7 +53,7 @@ func (s Inventories) Roster() Roster {
 	return newest
 }
 
-// Outdated returns the nodes that are known to have run again after their latest inventory.
+// Outdated returns the nodes that are known to have run again after their latest inventory was taken.
 func (s Inventories) Outdated() (nodes []string) {
 	for _, v := range s[1:] {
 		supersedes := func(other Inventory) bool { return other.Directory == v.Directory && other.NextRun > v.NextRun }
@@ -89,7 +89,7 @@ func (s Inventories) Choose(group uint32) Choice {
 		}
 	}
 	for _, v := range s {
-		// A copy that an interrupted recovery has replaced still shows how far the group had come.
+		// Even a copy that an interrupted recovery has overwritten shows how far the group's log had advanced.
 		for _, other := range []Copy{v.Copies[group], v.CurrentCopy(group)} {
 			if c.covers(other) && other.complete() {
 				c.Complete = true
@@ -98,7 +98,8 @@ func (s Inventories) Choose(group uint32) Choice {
 		}
 	}
 	c.Confirmed = s.confirm(group, c)
-	// Just after a formation or a recovery, a group's voters are not yet where the Roster wants them. They confirm it.
+	// Just after a formation or a recovery, a group's voters are not yet on the nodes that the Roster assigns. A copy that these
+	// voters confirm is not stale.
 	c.Stale = Placed(roster, group) && c.Complete && !completeOnHolder && !c.Confirmed
 	c.Holders = placed
 	for _, name := range Names(roster) {
@@ -110,13 +111,13 @@ func (s Inventories) Choose(group uint32) Choice {
 	return c
 }
 
-// mayBeBetterOn reports whether a member may have a better copy than the chosen one.
+// mayBeBetterOn reports whether the named member may have a better copy than c.
 func (c Choice) mayBeBetterOn(name string) bool {
 	switch {
 	case c.Confirmed:
 		return false
 	case !c.Complete || c.Stale:
-		// Even a copy that a move has left behind could be better.
+		// Even a leftover copy on a node that the group has moved away from could be better.
 		return true
 	}
 	votes := slices.ContainsFunc(c.Voters, func(id string) bool { return NodeOf(id) == name })
@@ -126,7 +127,7 @@ func (c Choice) mayBeBetterOn(name string) bool {
 // covers reports whether the chosen copy has every committed entry that other has.
 func (c Choice) covers(other Copy) bool { return c.Usable() && other.Usable() && !other.Newer(c.Copy) }
 
-// confirm reports whether a majority of the chosen copy's voters would elect it.
+// confirm reports whether a majority of the chosen copy's voters would vote for that copy in an election.
 func (s Inventories) confirm(group uint32, c Choice) bool {
 	votes := map[string]bool{}
 	for _, v := range s {

@@ -7,47 +7,50 @@ import (
 	hraft "github.com/hashicorp/raft"
 )
 
-// Recovery and restore create new formations at the addresses of old ones, whose members may return. Replicas of two
-// formations never exchange entries or votes (see package stream). That is not enough, because both could accept
-// messages. So when two formations meet, one supersedes the other:
+// A recovery or a restore creates a new formation at the addresses of an old formation, whose members may return. Replicas of
+// different formations never exchange entries or votes (see package stream). That is not enough, because both formations could
+// accept messages, which is a split brain. So when two formations meet, one supersedes the other:
 //
 //   - A recovered formation supersedes its predecessors.
-//   - Two formations are rivals if they have a common predecessor, or if a recovery or a restore has given both a member
-//     with the same name and address. A recovered node that no other has joined yields to a rival that others have joined.
-//     Otherwise the later one wins. A formation that started from empty directories never wins against a recovered one.
+//   - Two formations are rivals if they have a common predecessor, or if a recovery or a restore has given both a member with the
+//     same name and address. A recovered node that no peer has joined yields to a rival that peers have joined. Otherwise the
+//     later rival wins. A formation that started from empty directories never wins against a recovered formation.
 //
 // Two rules protect a working cluster from a mistaken recovery:
 //
-//   - A recovered node is pending until it has polled its peers and listened for strangers, and all nodes ignore it. If a
-//     predecessor still has a leader, the recovered node yields instead. Since it reports the end of this state only after
-//     it has synced it, the two never yield to each other.
-//   - A node disowns a formation that was recovered from a directory that it knows to be removed or replaced. It never
-//     yields to that formation, whose members yield to it instead while it has a leader.
+//   - A recovered node is pending until it has polled its peers and listened for unlisted callers. All nodes ignore a pending
+//     node. If a predecessor still has a leader, the pending node yields instead. The node syncs the end of the pending state
+//     before reporting it, so the two formations never yield to each other.
+//   - A node rejects a formation that was recovered from a directory that the node knows to be removed or replaced. The node
+//     never yields to the rejected formation. Instead, that formation's members yield while the node has a leader.
 //
-// A superseded directory is fenced: it is excluded for good, and retains its files. If it has no data, it follows the
-// winner instead.
+// A superseded directory is fenced: it is excluded permanently, and retains its files. A directory without data joins the winner
+// instead.
 //
-// Only a response from a peer's address can supersede a node, or a request on an authenticated connection.
+// For example, nodes b and c fail, and the operator recovers a. If b and c return after a has stopped being pending, they are
+// fenced. If b and c were only cut off and a reaches their leader while still pending, a is fenced.
+//
+// A node yields only on the basis of a response from a peer's address, or of a request on an authenticated connection.
 
 // Survivor describes the directory that a formation was recovered from.
 type Survivor struct {
 	Directory string // "name/directory ID"
 	Since     uint64 `json:",omitempty"` // see Peer.Since
-	Config    uint64 `json:",omitempty"` // the index of the latest configuration that it had of RosterGroup
+	Config    uint64 `json:",omitempty"` // the index of the directory's latest configuration of RosterGroup
 }
 
-// RemovedIn reports whether the survivor's node was removed in r, even if its name has been added again.
+// RemovedIn reports whether r shows that the survivor's node was removed, even if the name has been added again.
 func (s Survivor) RemovedIn(r Roster) bool {
 	if p, ok := r.Node(NodeOf(s.Directory)); ok {
-		// The name is listed. A higher Since means that it was removed and then added again.
+		// The name is listed. A higher Since means that the node was removed and then added again.
 		return p.Since > s.Since
 	}
 	// A Roster from before the survivor was added may record the removal of an earlier node with that name.
 	return r.Version > s.Since && slices.Contains(r.Removed, NodeOf(s.Directory))
 }
 
-// ReplacedIn reports whether the configuration at index is newer than the survivor's, and has another directory in its
-// place.
+// ReplacedIn reports whether the configuration c at index is newer than s.Config, and has a different directory for the
+// survivor's node.
 func (s Survivor) ReplacedIn(c hraft.Configuration, index uint64) bool {
 	return index > s.Config && slices.ContainsFunc(c.Servers, func(server hraft.Server) bool {
 		directory := DirectoryOf(string(server.ID))
@@ -55,14 +58,14 @@ func (s Survivor) ReplacedIn(c hraft.Configuration, index uint64) bool {
 	})
 }
 
-// Fork returns the recovery by which m has left the history of other: the formation that was recovered, and the
-// directory.
+// Fork finds the recovery at which the history of m diverged from the history of other. It returns the ID of the formation that
+// was recovered, and the directory that the recovery ran on. ok is false if there is no such recovery.
 func (m Membership) Fork(other Membership) (formation string, s Survivor, ok bool) {
 	if m.Formation == other.Formation || other.Succeeds(m) {
-		// other is m or descends from it, so m has not left its history.
+		// other is m or descends from m, so m has not diverged.
 		return "", Survivor{}, false
 	}
-	// The histories part at the newest formation that both contain.
+	// The histories diverge at the newest formation that both contain.
 	for i, id := range slices.Backward(m.Predecessors) {
 		if i < len(m.Survivors) && (id == other.Formation || slices.Contains(other.Predecessors, id)) {
 			return id, m.Survivors[i], true
@@ -76,7 +79,7 @@ func (m Membership) Succeeds(old Membership) bool {
 	return slices.Contains(m.Predecessors, old.Formation)
 }
 
-// SharesPredecessor reports whether both formations descend from the same one.
+// SharesPredecessor reports whether m and other descend from a common formation.
 func (m Membership) SharesPredecessor(other Membership) bool {
 	return slices.ContainsFunc(m.Predecessors, func(id string) bool { return slices.Contains(other.Predecessors, id) })
 }
@@ -86,18 +89,18 @@ func (m Membership) SharesPredecessor(other Membership) bool {
 func (m Membership) Supersedes(other Membership, claimed bool) bool {
 	switch {
 	case m.Pending:
-		// m may be a mistaken recovery, so it fences no node until it is confirmed.
+		// m may be a mistaken recovery, so m fences no node while pending.
 		return false
 	case m.Succeeds(other):
 		return true
 	case other.Succeeds(m):
 		return false
 	case !m.SharesPredecessor(other) && (!claimed || m.Generation == other.Generation):
-		// Formations without a common history are rivals only if m claims the member's name and address, and a recovery
-		// or a restore has made one of them later. Two that formed from empty directories both have generation 0.
+		// Formations without a common history are rivals only if m claims the member's name and address, and a recovery or a
+		// restore has given them different generations. Formations from empty directories all have generation 0.
 		return false
 	case m.NoPeerJoined != other.NoPeerJoined && m.Generation > 0 && other.Generation > 0:
-		// Both rivals were recovered or restored. The one that other nodes have joined wins, even if it is the earlier.
+		// Both rivals were recovered or restored. The rival that other nodes have joined wins, even if it is older.
 		return other.NoPeerJoined
 	}
 	// The later rival wins. The ID breaks a tie, so that both sides reach the same result.

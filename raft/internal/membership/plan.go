@@ -7,22 +7,25 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/placement"
 )
 
-// A cluster with more members than Roster.Replicas stores each group on only some of them. A move passes through three
-// versions of the Roster:
+// A cluster with more members than Roster.Replicas stores each group on only some members, so replicas must move when members
+// come and go. A move passes through three versions of the Roster:
 //
-//  1. An operator's change puts it into Planned. A node that is down never causes a plan, because it may return
+//  1. An operator's change adds the move to Roster.Planned. A node that is down never causes a plan, because the node may return
 //     sooner than its replicas could be copied.
-//  2. When its turn comes (reconcile.go), it goes to Moving and is applied to Placement. The group's leader then adds the
-//     new replica, promotes it, and removes the old one (steps.go).
-//  3. Once that is committed, it is deleted.
+//  2. When the move can start (reconcile.go), it goes to Roster.Moving and is applied to Roster.Placement. The group's leader
+//     then adds the new replica, promotes it, and removes the old replica (steps.go).
+//  3. Once the group has committed these changes, the move is deleted.
 //
-// So the groups know nothing of plans. Each only follows Placement, and a new plan can replace Planned at any time.
+// For example, shard 1 is on a, b and c, and the operator replaces c with d. Version 8 plans the move from c to d, version 9
+// places the shard on a, b and d, and version 10 deletes the move.
 //
-// A repair is a move off a leaving node. That node may be dead, which leaves its groups one failure from a standstill. So
-// repairs come first in a plan, avoid the nodes that cannot take a copy, and overtake the moves that are blocked.
+// The groups therefore know nothing of plans. Each group only follows Placement, and a new plan can replace Planned at any time.
+//
+// A repair is a move off a leaving node. That node may be dead, in which case one more failure could cost its groups the quorum.
+// So repairs come first in a plan, avoid the nodes that cannot take a copy, and overtake blocked moves.
 
-// ValidReplicas reports whether n is a possible Roster.Replicas. An even number would tolerate no more failures than
-// the odd one below it.
+// ValidReplicas reports whether n is a valid Roster.Replicas. An even number is invalid, because it would tolerate no more
+// failures than n-1.
 func ValidReplicas(n int) bool { return n == 0 || n == 3 || n == 5 }
 
 // needsPlacement reports whether there are more members than each group needs.
@@ -35,8 +38,9 @@ func (r Roster) Final() Roster {
 	return r
 }
 
-// PlaceAtOnce returns r with a new Placement for r.Groups, which all groups approach at the same time, without moves.
-// It is for a cluster that has just formed, or that was recovered or restored. nodes gives newer zones than those in r.
+// PlaceAtOnce returns r with a new Placement for r.Groups. No moves are planned, so all groups change their replicas at the same
+// time. PlaceAtOnce is for a cluster that has just formed, or was recovered or restored. The zones in nodes override the zones in
+// r.
 func PlaceAtOnce(r Roster, nodes []*NodeStatus) Roster {
 	r.Nodes = withZones(r.Nodes, nodes)
 	r.clearPlacement()
@@ -54,7 +58,7 @@ func (r *Roster) clearPlacement() {
 	r.Leaders = nil
 }
 
-// fullLayout returns the layout in which every member that stays has each of the groups, except for RosterGroup.
+// fullLayout returns the layout in which every staying member stores all the given groups. RosterGroup is left out.
 func (r Roster) fullLayout(groups []uint32) placement.Layout {
 	l := placement.Layout{}
 	for _, id := range groups {
@@ -104,14 +108,14 @@ func (r Roster) needsRepair(started placement.Move) bool {
 	return r.isRepair(started) || slices.ContainsFunc(r.Placement[started.Group], isLeaving)
 }
 
-// undo takes back a started move. The group's leader then removes the new replica.
+// undo reverts a started move. The group's leader then removes the new replica.
 func (r *Roster) undo(m placement.Move) {
 	r.Placement = r.Placement.After(m.Reverse())
 	r.Moving = slices.DeleteFunc(slices.Clone(r.Moving), func(other placement.Move) bool { return other == m })
 }
 
-// replan replaces the planned moves. r must have a Placement. nodes holds the statuses of the live members, and added
-// those of the new ones, which do not report their replicas yet.
+// replan replaces the planned moves. r must have a Placement. nodes holds the statuses of the live members. added holds the
+// statuses of the new members, which do not report their replicas yet.
 func (r *Roster) replan(nodes, added []*NodeStatus) {
 	for _, m := range r.Moving {
 		mayNeverFinish := Departing(*r, m.To)
@@ -143,7 +147,7 @@ func (r Roster) hasMovesOf(group uint32) bool {
 	return slices.ContainsFunc(slices.Concat(r.Moving, r.Planned), func(m placement.Move) bool { return m.Group == group })
 }
 
-// startedMove returns the group's move in Moving, or false if it has none.
+// startedMove returns the group's move in r.Moving, or false if there is none.
 func (r Roster) startedMove(group uint32) (placement.Move, bool) {
 	for _, m := range r.Moving {
 		if m.Group == group {
@@ -153,7 +157,7 @@ func (r Roster) startedMove(group uint32) (placement.Move, bool) {
 	return placement.Move{}, false
 }
 
-// plan plans the moves that a change to the Roster old needs.
+// plan adds to k.next the moves that are needed when c is applied to the Roster old.
 func (k *changeCheck) plan(old Roster, c RosterChange) error {
 	if c.Replicas != nil {
 		if !ValidReplicas(*c.Replicas) {
@@ -161,7 +165,7 @@ func (k *changeCheck) plan(old Roster, c RosterChange) error {
 		}
 		k.next.Replicas = *c.Replicas
 	}
-	// A member that returns from maintenance gets its leaders back. That must not start to copy data.
+	// Rebalance together with Resume only returns the leaders to a member after maintenance, and must not copy data.
 	spreadsReplicas := c.Rebalance && len(c.Resume) == 0
 	affectsPlacement := len(k.added) > 0 || len(k.removed) > 0 || spreadsReplicas || k.next.Replicas != old.Replicas
 	usesPlacement := old.Placement != nil || k.next.needsPlacement()
@@ -176,7 +180,7 @@ func (k *changeCheck) plan(old Roster, c RosterChange) error {
 	k.next.replan(k.nodes, k.added)
 	for _, m := range k.next.Planned {
 		isNew := m.To != "" && !old.Final().Hosts(m.Group, m.To)
-		// A removal may be urgent, and needs only its repairs.
+		// A removal may be urgent, so only the destinations of its repairs have to be live.
 		isNeeded := len(k.removed) == 0 || k.next.isRepair(m)
 		if isNew && isNeeded && k.live(m.To) == nil {
 			return refuse("a replica of shard %d would move to %s, which is down; start that node, or remove it too", m.Group, m.To)

@@ -10,8 +10,8 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// NeedsReconcile reports whether Upkeep may change r. It is cheap, because an idle leader calls it several times a second.
-// groups holds the IDs of all groups. Of nodes it reads only Self and Zone.
+// NeedsReconcile reports whether Reconcile may change r. The check is cheap, because an idle leader makes it several times a
+// second. groups holds the IDs of all groups. Only the Self and Zone fields of nodes are read.
 func NeedsReconcile(r Roster, groups []uint32, nodes []*NodeStatus) bool {
 	hasMoves := len(r.Moving)+len(r.Planned) > 0
 	hasRemovals := len(r.staying()) < len(r.Nodes)
@@ -19,14 +19,15 @@ func NeedsReconcile(r Roster, groups []uint32, nodes []*NodeStatus) bool {
 	return hasMoves || hasRemovals || hasNewZones || r.lacksPlacement(groups)
 }
 
-// Reconcile returns the Roster that the leader of RosterGroup should commit without a request, or r itself if there is
-// none. nodes holds the statuses of the live members, the leader's first.
+// Reconcile returns the next Roster that the leader of RosterGroup should commit on its own initiative, or r itself if nothing
+// needs to change. It records zones, places a new cluster's groups, starts and finishes moves, and finishes removals. nodes holds
+// the statuses of the live members, the leader's first.
 func Reconcile(r Roster, nodes []*NodeStatus) Roster {
 	next := r.next()
 	next.Nodes = withZones(next.Nodes, nodes)
 	if groups := nodes[0].groupIDs(); r.lacksPlacement(groups) && allHaveOpened(groups, r, nodes) {
-		// The founders have bootstrapped every group with all of them as voters, which needs no agreement on zones.
-		// Placing the groups now only removes replicas.
+		// The founders have bootstrapped every group with all founders as voters, which needs no agreement on zones. Placing the
+		// groups therefore only removes replicas.
 		next.Groups = groups
 		return PlaceAtOnce(next, nodes)
 	}
@@ -48,7 +49,7 @@ func Reconcile(r Roster, nodes []*NodeStatus) Roster {
 	return next
 }
 
-// lacksPlacement reports whether one of the groups is still on all members although it should not be.
+// lacksPlacement reports whether any of the groups is still on all members, although the cluster needs placement.
 func (r Roster) lacksPlacement(groups []uint32) bool {
 	return r.needsPlacement() && slices.ContainsFunc(groups, func(id uint32) bool { return id != RosterGroup && !Placed(r, id) })
 }
@@ -63,7 +64,7 @@ func allHaveOpened(groups []uint32, r Roster, nodes []*NodeStatus) bool {
 	return true
 }
 
-// placementIsRedundant reports whether the Placement has come to put every group on every member.
+// placementIsRedundant reports whether r.Placement puts every group on every member, and no moves remain.
 func (r Roster) placementIsRedundant() bool {
 	for nodes := range maps.Values(r.Placement) {
 		if len(nodes) < len(r.Nodes) {
@@ -83,7 +84,7 @@ func hasFinished(m placement.Move, r Roster, nodes []*NodeStatus) bool {
 		return true
 	}
 	if to := statusOf(m.To, nodes); to != nil && to.Group(m.Group) != nil && !to.Group(m.Group).CaughtUp {
-		// After the move, the node's readiness depends on this replica.
+		// Wait for the new replica to catch up, because the node's readiness depends on it after the move.
 		return false
 	}
 	return includesNode(leader.Members, m.To) && !includesNode(leader.Nonvoters, m.To)
@@ -111,7 +112,7 @@ func (r *Roster) startMove(nodes []*NodeStatus) {
 	position := i - len(r.Moving)
 	r.Planned = slices.Delete(r.Planned, position, position+1)
 	if overtaken, ok := r.startedMove(m.Group); ok {
-		// A group has one started move at most. This one starts again later.
+		// A group has at most one started move, so the overtaken move is undone and planned again.
 		r.undo(overtaken)
 		r.Planned = slices.Insert(r.Planned, 0, overtaken)
 	}
@@ -122,7 +123,7 @@ func (r *Roster) startMove(nodes []*NodeStatus) {
 // canOvertake reports whether a planned move can start before the blocked moves of its group.
 func canOvertake(m placement.Move, r Roster, nodes []*NodeStatus) bool {
 	if !r.isRepair(m) || m.To == "" {
-		// The order of the other moves keeps the group's replicas numerous, and spread over the zones.
+		// Other moves stay in order, because the order preserves the group's replica count and spread over the zones.
 		return false
 	}
 	if started, ok := r.startedMove(m.Group); ok {
@@ -131,11 +132,11 @@ func canOvertake(m placement.Move, r Roster, nodes []*NodeStatus) bool {
 		}
 		r.undo(started)
 	}
-	// The destination may have a replica that an earlier move has to take away first.
+	// The destination may still have a replica of the group, which an earlier move must remove first.
 	return !r.Hosts(m.Group, m.To) && obstacle(m, r, nodes) == ""
 }
 
-// cannotCopy reports whether a node needs a copy of a group to become a voter, and cannot take it now. name may be "".
+// cannotCopy reports whether a node needs a copy of a group to become a voter, but cannot receive the copy now. name may be "".
 func cannotCopy(group uint32, name string, nodes []*NodeStatus) bool {
 	leader := leaderOrLongestLog(group, nodes)
 	needsCopy := name != "" && leader != nil && !includesNode(leader.Voters, name)
@@ -153,9 +154,10 @@ func obstacle(m placement.Move, r Roster, nodes []*NodeStatus) string {
 		return "the shard has no quorum"
 	}
 	started := slices.Contains(r.Moving, m)
-	// Giving up a running replica without a new one is safe only while all that remain are running.
+	// Removing a running replica without a replacement is safe only while all remaining replicas are running.
 	shrinks := !started && m.To == "" && includesNode(running, m.From)
-	// A voter is removed only once all hosts vote. After a recovery, a lost source is not a voter, so its removal need not wait.
+	// A voter is removed only once all nodes that host the group vote. After a recovery, the move's source may be a lost node
+	// that is not a voter, and removing that node need not wait.
 	removesVoter := includesNode(leader.Voters, m.From)
 	for _, name := range append([]string{m.To}, r.Placement[m.Group]...) {
 		remains := name != m.From && Staying(r, name)
@@ -171,7 +173,7 @@ func obstacle(m placement.Move, r Roster, nodes []*NodeStatus) string {
 	return ""
 }
 
-// otherIncomingBytes returns the size of the groups that are planned to move to a node, except the given one.
+// otherIncomingBytes returns the total size of the groups that are planned to move to a node, not counting group except.
 func (r Roster) otherIncomingBytes(name string, except uint32, nodes []*NodeStatus) (bytes int64) {
 	for _, m := range r.Planned {
 		if m.To != name || m.Group == except {
@@ -194,7 +196,7 @@ func hostProblem(name string, leader *GroupStatus, nodes []*NodeStatus, otherByt
 	case s.Group(leader.ID).Problem != "":
 		return fmt.Sprintf("the replica on %s is damaged or has stopped", name)
 	case !includesNode(leader.Voters, name) && !hasRoom(s, leader):
-		// A removal is no remedy: the other members may have no room for the replicas that the node already has.
+		// Do not suggest a removal, because the other members may have no room for the node's existing replicas.
 		const mib = 1 << 20
 		return fmt.Sprintf("node %s has too little disk space for the shard, and needs %dMiB free; enlarge its volume, or run "+
 			"`posthouse cluster replace %[1]s NEW=HOST`", name, (leader.Size+otherBytes+s.LowSpace+mib-1)/mib)
@@ -221,8 +223,8 @@ type MoveStatus struct {
 	Obstacle string // why the move cannot proceed, with the remedy; or ""
 }
 
-// DescribeMoves returns the moves of r, the started ones first. nodes holds the statuses of the live members. A
-// blocked move holds up only the later moves of its own group.
+// DescribeMoves returns the moves of r, started moves first. nodes holds the statuses of the live members. A blocked move delays
+// only the later moves of the same group.
 func DescribeMoves(r Roster, nodes []*NodeStatus) (moves []MoveStatus) {
 	blocked := map[uint32]string{} // the first obstacle of each group
 	for i, m := range slices.Concat(r.Moving, r.Planned) {
@@ -243,7 +245,7 @@ func DescribeMoves(r Roster, nodes []*NodeStatus) (moves []MoveStatus) {
 	return moves
 }
 
-// includesNode reports whether one of the replicas is on the named node.
+// includesNode reports whether any of the server IDs in replicas belongs to the named node.
 func includesNode(replicas []string, name string) bool {
 	return slices.ContainsFunc(replicas, func(id string) bool { return NodeOf(id) == name })
 }

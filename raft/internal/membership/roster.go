@@ -8,8 +8,8 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/placement"
 )
 
-// Roster and Peer are public as raft.Roster and raft.Peer. What only the parts of raft need is therefore a function,
-// and not a method.
+// Roster and Peer are public as raft.Roster and raft.Peer. Helpers that only package raft needs are therefore functions, because
+// methods would be public too.
 
 // Peer is a member of the cluster.
 type Peer struct {
@@ -21,27 +21,27 @@ type Peer struct {
 	Leaving bool `json:",omitempty"` // the groups are removing the node's replicas
 
 	// The leader of RosterGroup sets these fields.
-	Zone  string `json:",omitempty"` // the node's Config.Zone, as it has last reported it
-	Since uint64 `json:",omitempty"` // the version that added the node; 0 for a founder
-	Moved bool   `json:",omitempty"` // the name had other addresses before, so those in Config.Peers are ignored
+	Zone  string `json:",omitempty"` // the Config.Zone that the node last reported
+	Since uint64 `json:",omitempty"` // the Roster version that added the node; 0 for a founder
+	Moved bool   `json:",omitempty"` // The name had other addresses before, so its addresses in Config.Peers are ignored.
 }
 
-// Roster is the cluster's member list. Config.Peers seeds it, and only Node.ChangeRoster changes it afterwards. A Roster
-// is shared and must not be modified.
+// Roster is the cluster's member list. Config.Peers provides the initial list, and afterwards only Node.ChangeRoster changes the
+// members. A Roster is shared and must not be modified.
 type Roster struct {
 	Version      uint64   // increases with each change; 0 until the node has formed or joined a cluster
 	Nodes        []Peer   // sorted by name
 	Removed      []string `json:",omitempty"` // names of former members, sorted
-	FeatureLevel uint32   `json:",omitempty"` // the level that all members support; it never decreases
+	FeatureLevel uint32   `json:",omitempty"` // the level that all members support; never decreases
 
-	Groups     []uint32 `json:",omitempty"` // the groups that must have removed a Leaving node before it is dropped
+	Groups     []uint32 `json:",omitempty"` // These groups must all remove a Leaving node before the node is deleted from Nodes.
 	Rebalanced uint64   `json:",omitempty"` // the version of the latest RosterChange.Rebalance
 	Compare    uint64   `json:",omitempty"` // the version of the latest RosterChange.Compare
 
 	// Replicas is the number of members that store each group other than RosterGroup, or 0 for all members.
 	Replicas int `json:",omitempty"`
-	// Placement holds the nodes of those groups once the moves in Moving have finished. It is nil while every member
-	// stores every group.
+	// Placement holds the nodes that store each group other than RosterGroup, once the moves in Moving have finished. It is nil
+	// while every member stores every group.
 	Placement placement.Layout  `json:",omitempty"`
 	Moving    []placement.Move  `json:",omitempty"` // the moves that have started, at most one for each group
 	Planned   []placement.Move  `json:",omitempty"` // the moves that have not started, in order
@@ -61,10 +61,11 @@ func (r Roster) IsMoveTarget(group uint32, name string) bool {
 	return slices.ContainsFunc(r.Moving, func(m placement.Move) bool { return m.Group == group && m.To == name })
 }
 
-// Placed reports whether r chooses the nodes of the group. Otherwise every member stores it.
+// Placed reports whether r.Placement assigns the group to specific nodes. Otherwise every member stores the group.
 func Placed(r Roster, group uint32) bool { return r.Placement[group] != nil }
 
-// Surplus reports whether the group should remove a replica on the node. It never should for a name that r does not know.
+// Surplus reports whether the group should remove a replica on the named node. The result is false for a name that r does not
+// know, because a newer Roster may have added that node.
 func Surplus(r Roster, group uint32, name string) bool {
 	known := Staying(r, name) || Departing(r, name)
 	return known && !r.Hosts(group, name)
@@ -84,27 +85,27 @@ func Staying(r Roster, name string) bool {
 	return ok && !p.Leaving
 }
 
-// Departing reports whether the node is leaving or was removed. A name that is neither staying nor departing may have
-// been added in a newer version.
+// Departing reports whether the node is leaving or was removed. A name that is neither staying nor departing may have been added
+// in a newer version of the Roster.
 func Departing(r Roster, name string) bool {
 	p, _ := r.Node(name)
 	return p.Leaving || slices.Contains(r.Removed, name)
 }
 
-// ShouldLead reports whether the node may lead the group although other voters could.
+// ShouldLead reports whether the node is a suitable leader for the group. An unsuitable node leads only if no other voter can.
 func ShouldLead(r Roster, group uint32, name string) bool {
 	p, _ := r.Node(name)
 	return !p.Drained && !Departing(r, name) && !Surplus(r, group, name)
 }
 
-// IsStillMember reports whether the node is a member in r, and has not been removed since version old.
+// IsStillMember reports whether the node is a member in r, and has not been removed and added again since the Roster old.
 func IsStillMember(r, old Roster, name string) bool {
 	before, _ := old.Node(name)
 	now, ok := r.Node(name)
 	return ok && now.Since == before.Since
 }
 
-// Names returns the names of the members, including those that are leaving.
+// Names returns the names of all members, including leaving members.
 func Names(r Roster) (names []string) {
 	for _, p := range r.Nodes {
 		names = append(names, p.Name)
@@ -112,7 +113,7 @@ func Names(r Roster) (names []string) {
 	return names
 }
 
-// next returns a copy with the next version. The caller may modify its slices, and must replace its maps.
+// next returns a copy of r with the next version. The caller may modify the copy's slices, but must replace a map to change it.
 func (r Roster) next() Roster {
 	r.Version++
 	r.Nodes = slices.Clone(r.Nodes)
@@ -141,8 +142,8 @@ func SeedRoster(self string, peers []Peer) Roster {
 	return r
 }
 
-// WithAddresses returns r with the addresses of the configured nodes. They take precedence so that a whole cluster can
-// move to new addresses, where it would have no quorum to commit them.
+// WithAddresses returns r with the addresses of the configured nodes. Configured addresses take precedence so that a whole
+// cluster can move: at the new addresses, the cluster would otherwise have no quorum to commit the change.
 func WithAddresses(r Roster, configured []Peer) Roster {
 	r.Nodes = slices.Clone(r.Nodes)
 	for i, p := range r.Nodes {

@@ -15,7 +15,7 @@ import (
 type RosterChange struct {
 	Add    []Peer   // new members, which must be running with empty data directories
 	Move   []Peer   // new addresses of existing members
-	Remove []string // members that leave; a live one leaves only after those in Add have become voters
+	Remove []string // members that leave; a live member leaves only after the nodes in Add have become voters
 	Drain  []string // members that stop leading
 	Resume []string // drained members that may lead again
 
@@ -26,11 +26,11 @@ type RosterChange struct {
 	DryRun       bool   // only checks the change, and returns the Roster that would result
 }
 
-// ErrRefused is wrapped by the errors for a RosterChange that is invalid or unsafe. Their text is for the operator.
+// ErrRefused is wrapped by the errors for a RosterChange that is invalid or unsafe. The error text is meant for the operator.
 var ErrRefused = errors.New("refused")
 
-// maxMembers is the size of the largest cluster, not counting nodes that are leaving. Every member votes in
-// RosterGroup, and polls every other member.
+// maxMembers is the size of the largest cluster, not counting nodes that are leaving. The size is limited because every member
+// votes in RosterGroup, and polls every other member.
 const maxMembers = 7
 
 // Apply returns the Roster after a change, which is r itself if the change has no effect. If the change is invalid, or
@@ -45,7 +45,7 @@ func refuse(format string, args ...any) error {
 	return fmt.Errorf("%w: %s", ErrRefused, fmt.Sprintf(format, args...))
 }
 
-// changeCheck applies a RosterChange to a Roster, unless that is invalid or unsafe in the cluster's present state.
+// changeCheck applies a RosterChange to a Roster, unless the change is invalid or unsafe in the cluster's present state.
 type changeCheck struct {
 	nodes []*NodeStatus // the members that have just responded, this node first
 	probe func(Peer) (*NodeStatus, error)
@@ -55,14 +55,14 @@ type changeCheck struct {
 	added   []*NodeStatus // the nodes that the change adds
 }
 
-// apply returns the Roster after a change. That is r itself if the change has no effect.
+// apply returns the Roster after a change, or r itself if the change has no effect.
 func (k *changeCheck) apply(r Roster, c RosterChange) (Roster, error) {
 	k.next = r.next()
 	if err := checkNames(c); err != nil {
 		return r, err
 	}
-	// Removals come first, so that an added node can take the address of the one it replaces, and its place under
-	// maxMembers.
+	// Removals come first, so that an added node can reuse the address of the node that it replaces, and so that the replaced
+	// node does not count towards maxMembers.
 	steps := []func(RosterChange) error{k.remove, k.move, k.add, k.drain, k.raiseLevel}
 	for _, step := range steps {
 		if err := step(c); err != nil {
@@ -107,7 +107,7 @@ func checkNames(c RosterChange) error {
 	return nil
 }
 
-// groups returns the IDs of the cluster's groups. A node that is starting may not have opened all of them.
+// groups returns the IDs of the cluster's groups. It merges all sources, because a starting node may not have opened every group.
 func (k *changeCheck) groups() []uint32 {
 	ids := slices.Clone(k.next.Groups)
 	for _, s := range k.nodes {
@@ -117,7 +117,7 @@ func (k *changeCheck) groups() []uint32 {
 	return slices.Compact(ids)
 }
 
-// live returns the status of a member or an added node, or nil if it has not responded.
+// live returns the status of a member or an added node, or nil if that node has not responded.
 func (k *changeCheck) live(name string) *NodeStatus {
 	return statusOf(name, slices.Concat(k.nodes, k.added))
 }
@@ -158,7 +158,7 @@ func (k *changeCheck) move(c RosterChange) error {
 		if err != nil {
 			return err
 		}
-		// The node at the new address may have this cluster's data, or an empty directory that replaces the old one.
+		// The node at the new address may have this cluster's data, or an empty directory that replaces the old directory.
 		if s.Membership.Member() && s.Membership.Formation != k.nodes[0].Membership.Formation {
 			return refuseData(to)
 		}
@@ -192,7 +192,7 @@ func (k *changeCheck) add(c RosterChange) error {
 		case len(k.next.staying()) >= maxMembers:
 			return refuse("a cluster can have at most %d members; remove one before adding %s", maxMembers, p.Name)
 		}
-		// This checks the existing members. A single node that does not listen has no address.
+		// New members must be able to reach the existing members, but a single node that does not listen has no address.
 		if i := slices.IndexFunc(k.next.Nodes, func(p Peer) bool { return p.Address == "" }); i >= 0 {
 			return refuse("%s has no address that other nodes could reach; restart it with a cluster.nodes that lists "+
 				"only itself, and try again", k.next.Nodes[i].Name)
@@ -220,7 +220,7 @@ func refuseData(p Peer) error {
 		"one and a cluster.nodes that lists this cluster's members and itself", p.Name, p.Address)
 }
 
-// contact returns the status of a node at a new address, if it could serve as a member there.
+// contact returns the status of the node at a new address, or an error if the node could not serve as a member there.
 func (k *changeCheck) contact(p Peer) (*NodeStatus, error) {
 	if p.Address == "" {
 		return nil, refuse("%s has no address", p.Name)
@@ -339,7 +339,8 @@ func (k *changeCheck) removalProblem(group uint32) string {
 		return name + " is not running; try again when the cluster is ready"
 	}
 	running := runningVoters(leader, k.nodes)
-	// Sort the nodes that will have the group. problems describes the unfit ones that vote, and absent the other unfit ones.
+	// Classify the nodes that will store the group. problems describes the unhealthy voters, and absent describes the unhealthy
+	// nodes that do not vote.
 	var problems, absent []string
 	healthy := 0
 	final := k.next.Final()
@@ -375,14 +376,15 @@ func (k *changeCheck) removalProblem(group uint32) string {
 	return ""
 }
 
-// replicaProblem describes why a node cannot be relied on as a voter of a group, or returns "".
-// A replica that is still joining counts, because leaving voters wait for it.
+// replicaProblem describes why a node cannot be relied on as a voter of a group, or returns "". A replica that is still joining
+// is acceptable, because leaving voters stay until that replica votes.
 func (k *changeCheck) replicaProblem(name string, group uint32, voters []string) string {
 	s := k.live(name)
 	if s == nil {
 		return "is down"
 	}
-	// A full cluster must be able to exchange a member for a larger one. That asks no more of the voters that stay.
+	// A cluster with full disks must be able to replace a member with a larger node. A replacement puts no more data on the
+	// voters that stay.
 	isExchange := k.next.Placement != nil && len(k.added) >= len(k.removed)
 	mayBeFull := isExchange && includesNode(voters, name)
 	switch gs := s.Group(group); {
@@ -397,7 +399,7 @@ func (k *changeCheck) replicaProblem(name string, group uint32, voters []string)
 		return "has not caught up"
 	}
 	for _, peer := range k.next.staying() {
-		// A peer that is down is its own problem, and one that does not vote yet may still be connecting.
+		// Ignore links to a peer that is down, which is the peer's fault. A node that does not vote yet may still be connecting.
 		bothVote := includesNode(voters, name) && includesNode(voters, peer.Name)
 		switch link := s.Links[peer.Name]; {
 		case !bothVote || k.live(peer.Name) == nil:

@@ -1,11 +1,12 @@
 package membership
 
-// The rules in this file decide from the nodes' reports whether a leader that does not serve should hand over,
-// and to whom.
+// A leader can keep sending Raft heartbeats while it serves no work, for example because its router is stuck. The rules in this
+// file use the nodes' stall reports to decide whether such a leader should hand over, and to which follower.
 //
-// A report does not say which end is at fault, so it counts against both. A node's score is the number of voters,
-// itself included, with which it has a stall. A leader hands over only to a follower with a lower score.
-// With leader a and followers b and c:
+// A report does not say which end is at fault, so the stall counts against both ends. The senders are the nodes whose reports
+// count: the voters, and the live members that do not store the group. A node's score is the number of senders, itself included,
+// with which the node has a stall. A leader hands over only to a follower with a lower score. With leader a and followers b and
+// c:
 //
 //	fault                      stalls           scores of a, b, c   result
 //	a's loop or router         a-a, a-b, a-c    3, 1, 1             b or c leads
@@ -22,8 +23,8 @@ import (
 const (
 	// StallTimeout is how long work may make no progress before its leader counts as stalled.
 	StallTimeout = 5 * time.Second
-	// suspectTimeout is the lower threshold that applies to a prospective leader. The stalls caused by one fault
-	// begin at slightly different times, and the first to reach StallTimeout must not decide alone.
+	// suspectTimeout is the lower threshold that applies to a prospective leader. The stalls caused by one fault begin at
+	// slightly different times. With a single threshold, the first stall to reach StallTimeout would decide alone.
 	suspectTimeout = StallTimeout / 2
 )
 
@@ -33,8 +34,8 @@ type Stall struct {
 	Group   uint32
 	For     time.Duration // time without progress
 	NoRoute bool          `json:",omitempty"` // nothing can be sent to Node at all
-	// Recovered marks a stall that has just ended. The stalls caused by one fault also end at different times, and
-	// the last one must not decide alone.
+	// Recovered marks a stall that has just ended, and still counts against a prospective leader. The stalls caused by one fault
+	// also end at different times, so the last remaining stall would otherwise decide alone.
 	Recovered bool `json:",omitempty"`
 }
 
@@ -50,7 +51,7 @@ func noRoute(s Stall) bool { return s.NoRoute }
 // StallReports holds the stalls of one group, by reporting node.
 type StallReports map[string][]Stall
 
-// has reports whether node from has a matching stall at node to.
+// has reports whether node from has reported a matching stall of work sent to node to.
 func (r StallReports) has(from, to string, match func(Stall) bool) bool {
 	return slices.ContainsFunc(r[from], func(s Stall) bool { return s.Node == to && match(s) })
 }
@@ -67,7 +68,7 @@ func (r StallReports) Score(node string, senders []string, match func(Stall) boo
 	return len(r.StalledWith(node, senders, match))
 }
 
-// Isolated reports whether node has no route to a quorum. That is certain, so there is no need to wait for a timeout.
+// Isolated reports whether node has no route to a quorum of the voters. A missing route is certain, so no timeout applies.
 func (r StallReports) Isolated(node string, voters []string) bool {
 	return len(voters)-r.Score(node, voters, noRoute) <= len(voters)/2
 }
@@ -76,12 +77,13 @@ func (r StallReports) Isolated(node string, voters []string) bool {
 // stalled, or if no candidate would do better.
 func (r StallReports) Replacements(leader string, senders, candidates []string) (best []string) {
 	own := r.Score(leader, senders, Stalled)
-	// The leader is a suspect if a sender's work is stuck at it, or if it has stalls with a majority of the senders.
+	// The leader may be at fault if a sender's work is stuck at the leader, or if the leader has stalls with a majority of the
+	// senders.
 	reported := slices.ContainsFunc(senders, func(v string) bool { return r.has(v, leader, Stalled) })
 	if !reported && own <= len(senders)/2 {
 		return nil // the leader merely waits for a faulty follower
 	}
-	// A successor needs a strictly lower score. Its recent stalls count too; see suspectTimeout and Stall.Recovered.
+	// A successor needs a strictly lower score, counting recent stalls too; see suspectTimeout and Stall.Recovered.
 	lowest := own - 1
 	for _, c := range candidates {
 		switch score := r.Score(c, senders, recent); {

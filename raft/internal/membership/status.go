@@ -7,7 +7,7 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// NodeStatus is the message that a node sends about itself on a control stream, as JSON. A received one is shared, and
+// NodeStatus is the message that a node sends about itself on a control stream, as JSON. A received NodeStatus is shared, and
 // must not be modified.
 type NodeStatus struct {
 	Self        string // "name/directory ID"
@@ -16,7 +16,7 @@ type NodeStatus struct {
 	Membership  Membership
 	Clock       int64 // Unix milliseconds
 	Free        int64
-	Total       int64 // size of the volume
+	Total       int64 // size of the volume in bytes
 	LowSpace    int64 // the free bytes below which the node throttles publishers
 	Level       storage.SpaceLevel
 	SyncTime    time.Duration `json:",omitempty"` // how long a sync takes; see raft/slow_disks.go
@@ -28,23 +28,23 @@ type NodeStatus struct {
 	Stalls      []Stall `json:",omitempty"` // see Node.ReportStalls
 	Refused     string  `json:",omitempty"` // in a response: why the requester is refused
 	Excluded    bool    `json:",omitempty"` // see Node.Excluded
-	Serving     bool    `json:",omitempty"` // one of the node's groups has a leader
-	Disowns     bool    `json:",omitempty"` // in a response: the responder disowns the requester's formation; see lineage.go
+	Serving     bool    `json:",omitempty"` // at least one of the node's groups has a leader
+	Disowns     bool    `json:",omitempty"` // in a response: the responder rejects the requester's formation; see lineage.go
 	Probe       bool    `json:",omitempty"` // in a request: the sender is not running, and only wants a response; see Assess
 
-	// Links describes the node's connection to each other member, by name. Earlier releases do not send it.
+	// Links describes the node's connection to each other member, by name. Earlier releases do not send this field.
 	Links map[string]Link `json:",omitempty"`
 
 	Address, Router string `json:",omitempty"` // in a response: the node's own addresses in Config.Peers
 
 	RosterVersion uint64
-	Roster        *Roster  `json:",omitempty"` // in a response, unless the requester has this version or a newer one
+	Roster        *Roster  `json:",omitempty"` // in a response, unless the requester has this version or newer
 	GroupIDs      []uint32 `json:",omitempty"` // in a brief response, instead of Groups
 }
 
 // Link describes one direction of the connection between two members: from the reporting node to a peer.
 type Link struct {
-	// Contact is how long the peer has responded on its Raft port without a break. It is 0 if the peer is not live.
+	// Contact is how long the peer has responded on its Raft port without interruption, or 0 if the peer is not live.
 	Contact time.Duration `json:",omitempty"`
 	// RaftLost and RouterLost report that the peer's port has been unreachable for StallTimeout, or ever since the
 	// reporting node started.
@@ -62,8 +62,8 @@ type GroupStatus struct {
 	Commit  uint64
 	Applied uint64
 	Elapsed ElapsedReport
-	// Config is the index of the latest configuration that the replica has applied, Members its server IDs, and
-	// Nonvoters those among them that do not vote.
+	// Config is the index of the latest configuration that the replica has applied. Members holds the server IDs in that
+	// configuration, and Nonvoters holds the subset that does not vote.
 	Config    uint64
 	Members   []string
 	Nonvoters []string `json:",omitempty"`
@@ -75,11 +75,11 @@ type GroupStatus struct {
 	// Size is the disk space of the replica in bytes, or 0 if it is unknown. It may be a few seconds old.
 	Size     int64    `json:",omitempty"`
 	Transfer Transfer `json:",omitzero"`
-	// SourceTerm is the term in which the replica last offered a snapshot whose transfer it can resume, or 0.
+	// SourceTerm is the term in which the replica last offered a snapshot whose transfer can still be resumed, or 0.
 	SourceTerm uint64 `json:",omitempty"`
 	// MemberAt is the index of the latest committed configuration known to include this replica, or 0.
 	MemberAt uint64
-	// Opened is the replica's durable state when it was opened. It is nil if the replica was too damaged to vote.
+	// Opened is the durable state that the replica had when opened, or nil if the replica was too damaged to vote.
 	Opened *DurableState `json:",omitempty"`
 	// Handover is the latest handover by a stalled leader that the replica knows of.
 	Handover Handover `json:",omitzero"`
@@ -89,15 +89,15 @@ type GroupStatus struct {
 
 // ComparisonStatus is a replica's part in a round of comparison. See raft/compare.go.
 type ComparisonStatus struct {
-	Round   int64  // the latest that the replica has applied, or 0
+	Round   int64  // the latest round that the replica has applied, or 0
 	Request uint64 `json:",omitempty"` // the Roster.Compare that the round answers
 	Hashing bool   `json:",omitempty"`
-	Read    int64  `json:",omitempty"` // bytes that it has hashed
-	Hash    string `json:",omitempty"` // empty while it is hashing, and if it was interrupted
+	Read    int64  `json:",omitempty"` // bytes hashed so far
+	Hash    string `json:",omitempty"` // empty during hashing, and if hashing was interrupted
 
 	Judged   bool  `json:",omitempty"` // the round's verdict covers this replica
 	Finished int64 `json:",omitempty"` // the time of the latest verdict of any round, in Unix milliseconds
-	Differs  bool  `json:",omitempty"` // according to that verdict
+	Differs  bool  `json:",omitempty"` // that verdict found this replica to differ
 }
 
 // Group returns the status of the replica of a group, or nil if the node has not reported one.
@@ -110,8 +110,8 @@ func (s *NodeStatus) Group(id uint32) *GroupStatus {
 	return nil
 }
 
-// IdleSince reports whether the node is a member without stalls, and its disk level, Roster version and replicas'
-// progress have not changed since the status before, which may be nil. A damaged replica or a full disk can be idle.
+// IdleSince reports whether the node is a member without stalls, and its disk level, Roster version and replicas' progress are
+// the same as in the earlier status before, which may be nil. A node with a damaged replica or a full disk can be idle.
 func (s *NodeStatus) IdleSince(before *NodeStatus) bool {
 	return before != nil && s.Membership.Member() && len(s.Stalls) == 0 && s.Level == before.Level &&
 		s.RosterVersion == before.RosterVersion && slices.EqualFunc(s.Groups, before.Groups, func(a, b GroupStatus) bool {
@@ -127,26 +127,27 @@ func (s *NodeStatus) groupIDs() []uint32 {
 	return ids
 }
 
-// Transfer is the progress of the snapshot that a replica is receiving, in bytes. It is zero if there is none. Size is
-// an estimate, and at least Received.
+// Transfer is the progress of the snapshot that a replica is receiving, in bytes, or zero if there is no transfer. Size is an
+// estimate, and at least Received.
 type Transfer struct{ Received, Size int64 }
 
-// ElapsedReport is a replica's estimate of elapsed time and the position that the estimate is based on.
+// ElapsedReport is a replica's estimate of the group's elapsed time. Time is in milliseconds. Term and N identify the last
+// applied command, which the estimate is based on.
 type ElapsedReport struct {
 	Term, N uint64
 	Time    int64
 }
 
-// SameFormation removes the nodes that do not belong to the formation of the first one.
+// SameFormation removes the nodes that do not belong to the formation of nodes[0]. It modifies the slice.
 func SameFormation(nodes []*NodeStatus) []*NodeStatus {
 	formation := nodes[0].Membership.Formation
 	return slices.DeleteFunc(nodes, func(s *NodeStatus) bool { return s.Membership.Formation != formation })
 }
 
-// GroupLeader returns the status of a group's leader and of its replica, or nil if none of nodes leads in the highest
-// term that they report.
+// GroupLeader returns the statuses of the node and the replica that lead a group. Both are nil if no replica in nodes leads in
+// the highest reported term.
 func GroupLeader(group uint32, nodes []*NodeStatus) (node *NodeStatus, replica *GroupStatus) {
-	// A deposed leader may still report that it leads. The highest term among the running voters exposes it.
+	// A deposed leader may still claim to lead, but its term is lower than the highest term among the running voters.
 	var term uint64
 	for _, s := range nodes {
 		if gs := s.Group(group); gs != nil && slices.Contains(gs.Voters, gs.Replica) {
@@ -161,8 +162,8 @@ func GroupLeader(group uint32, nodes []*NodeStatus) (node *NodeStatus, replica *
 	return nil, nil
 }
 
-// leaderOrLongestLog returns the status of a group's leader. Leaders move at any time, so without one it returns the running
-// replica with the longest log. It returns nil if no replica is running.
+// leaderOrLongestLog returns the status of a group's leader. A group can be between leaders at any time, so the fallback is the
+// running replica with the longest log. The result is nil if no replica is running.
 func leaderOrLongestLog(group uint32, nodes []*NodeStatus) (best *GroupStatus) {
 	if _, leader := GroupLeader(group, nodes); leader != nil {
 		return leader
@@ -177,8 +178,7 @@ func leaderOrLongestLog(group uint32, nodes []*NodeStatus) (best *GroupStatus) {
 	return best
 }
 
-// runningVoters returns those of a replica's voters whose node has responded, still has that very replica, and has Raft
-// open.
+// runningVoters returns the server IDs in of.Voters whose node has responded, still has that exact replica, and has Raft open.
 func runningVoters(of *GroupStatus, nodes []*NodeStatus) (running []string) {
 	for _, s := range nodes {
 		if gs := s.Group(of.ID); gs != nil && len(gs.Voters) > 0 && slices.Contains(of.Voters, gs.Replica) {

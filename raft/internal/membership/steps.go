@@ -5,15 +5,16 @@ import (
 	"slices"
 )
 
-// Each leader moves its group's configuration towards the Roster, one step at a time: it adds a replica as a non-voter,
-// promotes it once it has caught up, and removes those that the Roster no longer wants.
+// Each leader moves its group's configuration towards the Roster, one step at a time. The leader adds a replica as a non-voter,
+// promotes the replica once it has caught up, and removes surplus replicas, which the Roster no longer wants. For example,
+// replacing the running voter c of {a, b, c} with d takes three steps: add d, promote d, and remove c.
 //
-// A replica's identity is its data directory and log generation. When a member appears with a new identity, the leader
-// removes the old server and adds the new one. The new replica must not reuse the old ID, because it does not have the
-// entries and votes that the old one acknowledged.
+// A replica's identity is its data directory and log generation. When a member appears with a new identity, the leader removes
+// the old replica and adds the new replica. The new replica must not reuse the old ID, because it lacks the entries and votes
+// that were acknowledged under that ID.
 //
-// No step costs the quorum. Only running replicas are promoted, and removing a voter that does not run cannot lower
-// the share of those that do. A running voter is removed only if the intact ones that remain are a quorum.
+// No step costs the quorum. Only running replicas are promoted, and removing a stopped voter cannot lower the share of running
+// voters. A running voter is removed only if the remaining intact voters are a quorum.
 
 // Member is a replica in the group's latest configuration.
 type Member struct {
@@ -29,7 +30,7 @@ type Step struct {
 	Server string
 }
 
-// StepKind says what a Step does. Its value is for the log.
+// StepKind says what a Step does. The value appears in log messages.
 type StepKind string
 
 // The kinds of Step.
@@ -37,18 +38,18 @@ const (
 	RemoveServer StepKind = "remove"
 	AddNonvoter  StepKind = "add non-voter"
 	AddVoter     StepKind = "promote to voter"
-	StepDown     StepKind = "hand over" // the leader is the next to be removed
+	StepDown     StepKind = "hand over" // the leader hands over, because its own replica is to be removed
 )
 
-// Candidate is a live node's replica of the group, as that node reports it.
+// Candidate is a live node's replica of the group, according to that node's status.
 type Candidate struct {
 	Server   string
 	Last     uint64
 	MemberAt uint64 // see GroupStatus.MemberAt
-	Running  bool   // Raft is running, perhaps as a witness
+	Running  bool   // Raft is running, perhaps as a witness (see raft/damage.go)
 	Intact   bool   // the replica is not about to be discarded, for damage or for disk space
 	Current  bool   // the node has reported the leader's term and Roster version
-	Copying  bool   // the node is too far behind for a promotion in some group that it hosts
+	Copying  bool   // in some group that the node hosts, its replica is too far behind for a promotion
 	Joining  bool   // the node does not vote in some group that every member stores
 }
 
@@ -77,8 +78,8 @@ func (v GroupView) NextStep() (Step, bool) {
 		return v.nextRemoval()
 	}
 	if leader, moves := v.movingLeader(); moves && step.Kind == AddVoter {
-		// Between the promotion and the removal, one zone may have half of the voters. Another leader can take the two
-		// steps without a pause.
+		// Between the promotion and the removal, one zone may have half of the voters. This leader would have to hand over in
+		// between, so hand over first. The next leader can then take both steps without a pause.
 		return Step{StepDown, leader.Replica}, true
 	}
 	return step, true
@@ -95,8 +96,8 @@ func (v GroupView) canRemoveImmediately(m Member) bool {
 	case v.replica(m).Running || !Departing(v.Roster, m.Node):
 		return false
 	case isMoving:
-		// A copy can take hours, and the node may only be restarting. But a group that shrinks gets no new voter, and can
-		// remove a running one only after those that are down.
+		// Keep the stopped voter during a move, because a copy can take hours and the node may only be restarting. The exception
+		// is a group that shrinks: it gets no new voter, and must remove stopped voters before running voters.
 		return move.To == ""
 	}
 	return v.surplus(m) && !v.awaitsMoves(m)
@@ -105,10 +106,10 @@ func (v GroupView) canRemoveImmediately(m Member) bool {
 // awaitsMoves reports whether a surplus voter must stay until some moves have finished.
 func (v GroupView) awaitsMoves(m Member) bool {
 	if v.Group == RosterGroup {
-		// The node's other replicas need this one.
+		// The node's replicas of other groups depend on its replica of RosterGroup.
 		return v.Roster.hasMovesFrom(m.Node)
 	}
-	// A recovered node has surplus replicas. Each stands in for hosts that never came back, until those are replaced.
+	// A recovered node has surplus replicas. Each substitutes for hosts that never came back, until these hosts are replaced.
 	move, _ := v.Roster.startedMove(v.Group)
 	isSubstitute := m.Node != move.From && !Departing(v.Roster, m.Node)
 	return isSubstitute && v.Roster.hasMovesOf(v.Group)
@@ -128,14 +129,14 @@ func (v GroupView) movingLeader() (Member, bool) {
 	return Member{}, false
 }
 
-// confirmed reports whether a quorum of the voters has the leader's Roster, and had no newer one when it entered the
-// leader's term. That quorum overlaps the one behind the previous step, so no step follows an older Roster than the
-// step before. Otherwise a leader could remove a node that was added again, or add one that has left.
+// confirmed reports whether a quorum of the voters has the leader's Roster, and had no newer Roster on entering the leader's
+// term. That quorum overlaps the quorum that confirmed the previous step, so no step follows an older Roster than the step
+// before. Otherwise a leader could remove a node that was added again, or add a node that has left.
 func (v GroupView) confirmed() bool {
 	return v.hasQuorum("", func(c Candidate) bool { return c.Current })
 }
 
-// replica returns the report of a member, which is empty unless that very replica is live.
+// replica returns the Candidate for a member, or the zero value unless that exact replica is live.
 func (v GroupView) replica(m Member) Candidate {
 	if c := v.Candidates[m.Node]; c.Server == m.Replica {
 		return c
@@ -157,23 +158,23 @@ func (v GroupView) hasQuorum(without string, ok func(Candidate) bool) bool {
 	return count > voters/2
 }
 
-// nextAddition returns the next step that makes a voter of the live replica of a node that hosts the group.
+// nextAddition returns the next step towards making the live replica of each hosting node a voter.
 func (v GroupView) nextAddition() (Step, bool) {
 	var ready []string
 	behind := 0
-	// Two voters stop if either fails. So a sole voter waits until it can promote two replicas in a row, and until their
-	// nodes have copied all groups. It promotes a single replica if no other live, intact one is catching up.
+	// A group of two voters stops if either fails. So a sole voter waits until it can promote two replicas in a row, and until
+	// both nodes have copied all groups. A single replica is promoted only if no other live, intact replica is catching up.
 	sole := len(v.Members) > 0 && !slices.ContainsFunc(v.Members, func(m Member) bool { return m.Voter && !m.Self })
 	for _, node := range slices.Sorted(maps.Keys(v.Candidates)) {
 		c := v.Candidates[node]
 		i := slices.IndexFunc(v.Members, func(m Member) bool { return m.Replica == c.Server })
 		wasRemoved := i < 0 && c.MemberAt != 0 && c.MemberAt < v.Config
 		if !v.Roster.Hosts(v.Group, node) || wasRemoved {
-			continue // a removed replica never rejoins under the same ID; its node stops or discards it
+			continue // A removed replica never rejoins under the same ID. Its node stops or discards the replica.
 		}
 		for _, m := range v.Members {
 			if m.Node == node && m.Replica != c.Server {
-				// The node has a new directory or log generation. Its old replica goes before the new one is added.
+				// The node has a new directory or log generation. Remove the old replica before adding the new replica.
 				return Step{RemoveServer, m.Replica}, true
 			}
 		}
@@ -182,14 +183,15 @@ func (v GroupView) nextAddition() (Step, bool) {
 			return Step{AddNonvoter, c.Server}, true
 		case v.Members[i].Voter:
 		case c.Running && c.Last >= v.MinIndex && c.Last > 0 && !(sole && c.Copying):
-			// The replica has caught up. An empty log never has, even while MinIndex is still 0.
+			// The replica has caught up. An empty log never counts as caught up, even while MinIndex is still 0.
 			ready = append(ready, c.Server)
 		case c.Intact:
-			// The replica can still catch up, so a sole voter waits for it.
+			// The replica can still catch up, so a sole voter waits.
 			behind++
 		}
 	}
-	// With placement, the other replica may be behind for lack of disk space. The move that cures that waits for this one.
+	// With placement, do not wait for the second replica. It may be behind for lack of disk space, and the move that would free
+	// space cannot start until the current move has finished.
 	awaitsSecondCandidate := sole && len(ready) == 1 && behind > 0 && v.Roster.Placement == nil
 	if len(ready) == 0 || awaitsSecondCandidate {
 		return Step{}, false
@@ -197,8 +199,9 @@ func (v GroupView) nextAddition() (Step, bool) {
 	return Step{AddVoter, ready[0]}, true
 }
 
-// nextRemoval returns the next step that removes a surplus voter. That waits until every node that stays and hosts the
-// group has a voter. In a group that every member stores, a live one must vote in all such groups. The leader goes last.
+// nextRemoval returns the next step that removes a surplus voter. Removals wait until every staying node that hosts the group has
+// a voter. If every member stores the group, each live staying node must also vote in all such groups. The leader is removed
+// last.
 func (v GroupView) nextRemoval() (change Step, ok bool) {
 	for _, p := range v.Roster.staying() {
 		votes := slices.ContainsFunc(v.Members, func(m Member) bool { return m.Node == p.Name && m.Voter })
@@ -210,11 +213,11 @@ func (v GroupView) nextRemoval() (change Step, ok bool) {
 	for _, m := range v.Members {
 		switch {
 		case !v.surplus(m) || v.awaitsMoves(m):
-			// The Roster wants this voter, or an unfinished move needs it.
+			// The Roster wants this voter, or an unfinished move needs the voter.
 		case !v.hasQuorum(m.Replica, func(c Candidate) bool { return c.Running && c.Intact }):
-			// The running and intact voters would be no quorum without it.
+			// Without this voter, the running and intact voters would not be a quorum.
 		case m.Self:
-			// Keep looking: the leader hands over only if it can remove no other member.
+			// Keep looking, because the leader hands over only if no other member can be removed.
 			change, ok = Step{StepDown, m.Replica}, true
 		default:
 			return Step{RemoveServer, m.Replica}, true

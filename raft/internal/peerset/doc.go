@@ -1,7 +1,8 @@
-// Package peerset keeps one poller running for each other node, and holds the latest status or error of each. It is a
-// node's only source of knowledge about which peers are live. It does no I/O itself.
+// Package peerset keeps one poller running for each other node, and holds each node's latest status or error. A Set is a node's
+// only source of knowledge about which peers are live. The package does no I/O itself.
 //
-//   - Only members are visible to readers. A contact is polled, but never counts as live.
-//   - A node that moves, or is removed and added again, starts with no state, so an old response never counts for it.
+//   - Only members are visible to readers. A contact, which is a configured node that is not a member, is polled but never counts
+//     as live.
+//   - A node that changes its address, or is removed and added again, starts with no state, so that old responses never count.
 //   - A Set is safe for concurrent use, and only Await, Refresh and Wait block.
 package peerset

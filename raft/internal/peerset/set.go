@@ -16,8 +16,8 @@ import (
 // ErrNotAdded is public as raft.ErrNotAdded, and documented there.
 var ErrNotAdded = errors.New("the peer does not list this node as a member")
 
-// Set holds the other nodes that this node polls, and their latest responses. Those are the members of the Roster,
-// and the contacts: nodes that only raft.Config.Peers names, whose responses count for nothing but a newer Roster.
+// Set holds the peers that this node polls, and their latest responses. The peers are the other members of the Roster, and the
+// contacts. A contact is a node that only raft.Config.Peers names, and is polled only to learn of a newer Roster.
 type Set struct {
 	ctx         context.Context
 	liveTimeout time.Duration
@@ -29,7 +29,7 @@ type Set struct {
 	arrived chan struct{} // closed and replaced when a poll succeeds or fails
 }
 
-// Peer is one node at one address. A node that moves, or is removed and added again, becomes a new peer. Its
+// Peer is one node at one address. A node that changes its address, or is removed and added again, becomes a new Peer. The
 // exported fields never change.
 type Peer struct {
 	Name, Address string
@@ -47,10 +47,10 @@ type State struct {
 	Name, Address string
 
 	Last      *membership.NodeStatus // the latest response, or nil
-	Requested time.Time              // when its request was sent
-	Received  time.Time              // when it arrived; without a response, when the peer was added
+	Requested time.Time              // when the request for Last was sent
+	Received  time.Time              // when Last arrived; without a response, when the peer was added
 	Since     time.Time              // start of unbroken contact with this incarnation
-	Live      bool                   // the response is recent; set only in copies
+	Live      bool                   // Last is recent; set only in copies
 
 	Err      string // why the last poll has failed, or ""
 	Refused  bool   // Err is a refusal by either side, not a failure to connect
@@ -58,8 +58,8 @@ type State struct {
 	failed   time.Time
 }
 
-// New returns an empty set. A peer counts as live for liveTimeout after a response. poll runs on its own goroutine
-// for each peer, and must return when the peer's context ends, which it does at the latest with ctx.
+// New returns an empty set. A peer counts as live for liveTimeout after a response. poll runs on a separate goroutine for each
+// peer, and must return when Peer.Ctx ends. Peer.Ctx is derived from ctx.
 func New(ctx context.Context, liveTimeout time.Duration, poll func(*Peer)) *Set {
 	return &Set{ctx: ctx, liveTimeout: liveTimeout, poll: poll, arrived: make(chan struct{})}
 }
@@ -88,7 +88,7 @@ func (ps *Set) Update(members, contacts []membership.Peer) {
 	ps.peers = next
 }
 
-// Member returns the peer with the given name, or nil unless it is a member.
+// Member returns the member with the given name, or nil for any other name.
 func (ps *Set) Member(name string) *Peer {
 	ps.mu.Lock()
 	defer ps.mu.Unlock()
@@ -147,7 +147,7 @@ func (ps *Set) RecordResponse(p *Peer, s *membership.NodeStatus, requested time.
 	defer ps.mu.Unlock()
 	old, now := ps.copyState(p), time.Now()
 	if !old.Live || old.Last.Incarnation != s.Incarnation || old.Last.Self != s.Self {
-		// The contact was broken: the peer was silent, has restarted, or has another directory.
+		// Contact was interrupted: the peer was silent, has restarted, or has another directory.
 		p.state.Since = now
 	}
 	p.state.Last = s
@@ -182,7 +182,7 @@ func (ps *Set) Changed() <-chan struct{} {
 	return ps.arrived
 }
 
-// Await waits until done returns true, and calls it again after each poll. It returns false if ctx ends first.
+// Await waits until done returns true, and calls done again after each poll. It returns false if ctx ends first.
 func (ps *Set) Await(ctx context.Context, done func() bool) bool {
 	for {
 		changed := ps.Changed()
@@ -213,8 +213,8 @@ func (ps *Set) PollAll() {
 	}
 }
 
-// Refresh polls all members, and returns the responses to requests that were sent after the call began. So a node that
-// has just failed is missing, although it still counts as live.
+// Refresh polls all members, and returns the responses to requests that were sent after the call began. Unlike Statuses, Refresh
+// therefore omits a node that has just failed but still counts as live.
 func (ps *Set) Refresh(ctx context.Context) (fresh []*membership.NodeStatus) {
 	start := time.Now()
 	ctx, cancel := context.WithTimeout(ctx, ps.liveTimeout)
@@ -235,5 +235,5 @@ func (ps *Set) Refresh(ctx context.Context) (fresh []*membership.NodeStatus) {
 	return fresh
 }
 
-// Wait blocks until all pollers have returned. The context of New must have ended.
+// Wait blocks until all pollers have returned. The context passed to New must have ended.
 func (ps *Set) Wait() { ps.wg.Wait() }

@@ -5,8 +5,8 @@ import (
 	"slices"
 )
 
-// network computes a minimum-cost flow by successive shortest paths (Ahuja, Magnanti and Orlin, "Network Flows",
-// sections 9.7 and 14.4). After each send, no other routes for the units sent so far cost less in total.
+// network computes a minimum-cost flow by successive shortest paths (Ahuja, Magnanti and Orlin, "Network Flows", sections 9.7 and
+// 14.4). After each call of send, the flow is the cheapest way to route all units sent so far.
 type network struct {
 	vertices int
 	edges    []*edge
@@ -16,7 +16,8 @@ type vertex int
 
 const unlimited = math.MaxInt
 
-// edge carries up to capacity units. The first costs firstCost, and each further one costIncrease more than the last.
+// edge carries up to capacity units. The first unit costs firstCost, and each further unit costs costIncrease more than the
+// previous unit.
 type edge struct {
 	from, to                vertex
 	capacity, flow          int
@@ -42,15 +43,15 @@ func (n *network) send(source, sink vertex) {
 			e.flow++
 			v = e.from
 		} else {
-			// The path runs against this edge, which gives an earlier unit another route.
+			// The path uses this edge backwards, which reroutes an earlier unit.
 			e.flow--
 			v = e.to
 		}
 	}
 }
 
-// cheapestPaths returns the last edge of the cheapest path from source to each vertex. It uses the Bellman-Ford
-// algorithm, because taking a unit back has a negative cost.
+// cheapestPaths returns the last edge of the cheapest path from source to each vertex. It uses the Bellman-Ford algorithm,
+// because using an edge backwards has a negative cost.
 func (n *network) cheapestPaths(source vertex) []*edge {
 	const unreached = math.MaxInt64
 	distance := slices.Repeat([]int64{unreached}, n.vertices)

@@ -43,7 +43,7 @@ func Moves(current, target Layout, nodes []Node) (moves []Move) {
 			sources = without(sources, from)
 			destinations = without(destinations, to)
 		}
-		// A replica stays in its zone if it can. Otherwise the group would have two replicas in one zone between two moves.
+		// Prefer moves within a zone. Otherwise the group would have two replicas in one zone between two moves.
 		for _, to := range destinations {
 			sharesZone := func(from string) bool { return zones[to] != "" && zones[from] == zones[to] }
 			if i := slices.IndexFunc(sources, sharesZone); i >= 0 {
@@ -57,8 +57,9 @@ func Moves(current, target Layout, nodes []Node) (moves []Move) {
 	return moves
 }
 
-// Retarget returns m with another destination, for a replica that cannot wait for m.To. The layout after includes m, and
-// target is the final one. Detour returns m itself unless a usable node spreads the group over the zones as well as m.To.
+// Retarget returns m with another destination, for a replica that cannot wait for m.To. after is the layout with m applied, and
+// target is the final layout. Retarget returns m unchanged unless a usable node spreads the group over the zones as well as m.To
+// does.
 func Retarget(m Move, after, target Layout, nodes []Node, usable func(node string) bool) Move {
 	domains := map[string]Node{}
 	for _, n := range nodes {
@@ -97,7 +98,7 @@ func (l Layout) replicasOn(node string) (count int) {
 	return count
 }
 
-// without returns a copy of names that lacks the unwanted ones.
+// without returns a copy of names without the unwanted names.
 func without(names []string, unwanted ...string) []string {
 	return slices.DeleteFunc(slices.Clone(names), func(name string) bool { return slices.Contains(unwanted, name) })
 }

@@ -1,5 +1,5 @@
-// Package placement decides which nodes store each Raft group, and which of them leads it. Its functions are pure: the
-// same arguments give the same result, and no argument is modified.
+// Package placement decides which nodes store each Raft group, and which node leads the group. The functions are pure: the same
+// arguments give the same result, and no argument is modified.
 package placement
 
 import (
@@ -28,23 +28,26 @@ type Layout map[uint32][]string
 // groups returns the sorted IDs of the groups.
 func (l Layout) groups() []uint32 { return slices.Sorted(maps.Keys(l)) }
 
-// The costs that Plan and Leaders minimize. Each exceeds any possible sum of the smaller ones, for up to 4,096 groups
-// on 15 nodes.
+// The costs that Plan and Leaders minimize. Each cost exceeds any possible sum of the smaller costs, for up to 4,096 groups on 15
+// nodes, so the goals have a strict priority.
 const (
 	changeCost = 1       // of a replica that has to be copied, or of a leader other than the default
-	loadCost   = 1 << 16 // of a replica or a leader, for each one that its node already has
-	zoneCost   = 1 << 48 // of a replica, for each one that its group already has in the zone
+	loadCost   = 1 << 16 // of a replica or leader, times the number that the node already has
+	zoneCost   = 1 << 48 // of a replica, times the number that the group already has in the zone
 )
 
-// Plan returns the best layout that puts each group of current on the given number of nodes, or on all of them if there
-// are fewer. current may name other nodes too. The goals are, in this order:
+// Plan returns the best layout that puts each group of current on the given number of nodes, or on all nodes if there are fewer.
+// current may also name nodes that are not in nodes. The goals are, in this order:
 //
 //  1. The replicas of a group are spread over the zones as evenly as possible.
 //  2. The replicas of all groups are spread over the nodes as evenly as possible.
 //  3. As few replicas as possible are copied.
 //
-// A greedy choice for one group at a time would be shorter, but misses the last two goals: the emptiest node may
-// already have the group that needs a place. So Plan solves a minimum-cost flow, in which a unit is a replica:
+// For example, 4 groups with 3 replicas each are on 3 nodes without zones. When a fourth node is added, Plan moves one replica
+// off each old node, so that every node has 3.
+//
+// A greedy choice for one group at a time would be shorter, but misses the last two goals: the emptiest node may already have the
+// group that needs another replica. So Plan solves a minimum-cost flow, in which a unit is a replica:
 //
 //	group --> the group's share of a zone --> node --> sink
 func Plan(current Layout, nodes []Node, replicas int) Layout {
@@ -68,8 +71,8 @@ func Plan(current Layout, nodes []Node, replicas int) Layout {
 	return a.result()
 }
 
-// Leaders chooses one of its nodes for each group, so that the leaders are spread as evenly as possible. Where that
-// leaves a choice, a group gets its DefaultLeader. Every group must have a node.
+// Leaders chooses a leader for each group among the group's nodes, so that the leaders are spread as evenly as possible. Where
+// that leaves a choice, a group gets its DefaultLeader. Every group must have a node.
 func Leaders(l Layout) map[uint32]string {
 	a := newAssignment()
 	for _, group := range l.groups() {
@@ -86,10 +89,11 @@ func Leaders(l Layout) map[uint32]string {
 	return leaders
 }
 
-// DefaultLeader returns the leader of a group that spreads the leaders evenly if all groups have the same sorted nodes.
+// DefaultLeader assigns leaders round-robin by group ID, which spreads the leaders evenly if all groups have the same sorted
+// nodes.
 func DefaultLeader(group uint32, nodes []string) string { return nodes[group%uint32(len(nodes))] }
 
-// assignment is a flow network in which groups choose nodes, and a node costs more each time that it is chosen.
+// assignment is a flow network in which groups choose nodes, and each choice of a node makes that node more expensive.
 type assignment struct {
 	network
 	sink    vertex
@@ -110,7 +114,7 @@ func newAssignment() *assignment {
 	return a
 }
 
-// offer lets a group choose a node once, through the vertex from. That costs changeCost unless it is preferred.
+// offer lets a group choose a node once, through the vertex from. The choice costs changeCost unless preferred is set.
 func (a *assignment) offer(group uint32, from vertex, node string, preferred bool) {
 	if _, ok := a.nodes[node]; !ok {
 		a.nodes[node] = a.addVertex()
@@ -124,7 +128,7 @@ func (a *assignment) offer(group uint32, from vertex, node string, preferred boo
 	a.choices = append(a.choices, choice{group, node, e})
 }
 
-// result returns the chosen nodes, in the order in which they were offered.
+// result returns the chosen nodes of each group, in the order of the calls of offer.
 func (a *assignment) result() Layout {
 	l := Layout{}
 	for _, c := range a.choices {

@@ -33,7 +33,7 @@ func validMsgpack(b []byte) bool {
 		}
 		kind := b[0]
 		b = b[1:]
-		var size, values uint64 // the value's own bytes, and its nested values
+		var size, values uint64 // the value's length in bytes, and the number of nested values
 		ok := true
 		switch {
 		case kind <= 0x7f, kind >= 0xe0, kind == 0xc0, kind == 0xc2, kind == 0xc3: // fixint, nil, false, true

@@ -11,12 +11,11 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Log adapts a group's log to hashicorp/raft. It must return exactly hraft.ErrLogNotFound, which Raft compares
-// with ==. With a wrapped error Raft would never send a snapshot, and the follower would starve.
+// Log adapts a group's log to hashicorp/raft. For a missing entry, Log must return exactly hraft.ErrLogNotFound, which Raft
+// compares with ==. With a wrapped error Raft would never send a snapshot, and the follower would never catch up.
 //
-// The log is monotonic, but Log does not implement MonotonicLogStore. Raft would then drop the whole log after
-// installing a snapshot, including later entries, but keep its cached last index (hashicorp/raft#697). ReconcileLog
-// truncates the log instead.
+// The log is monotonic, but Log does not implement MonotonicLogStore. Raft would then drop the whole log after installing a
+// snapshot, including later entries, but keep its cached last index (hashicorp/raft#697). ReconcileLog truncates the log instead.
 type Log struct {
 	log    *storage.Log
 	writes *Writes
@@ -34,10 +33,10 @@ func NewLog(log *storage.Log, writes *Writes, firstNeeded func() uint64, fatal f
 	return &Log{log: log, writes: writes, firstNeeded: firstNeeded, fatal: fatal}
 }
 
-// FirstIndex returns the first index of the log, or 0 if it is empty.
+// FirstIndex returns the first index of the log, or 0 if the log is empty.
 func (s *Log) FirstIndex() (uint64, error) { return s.log.First(), nil }
 
-// LastIndex returns the last index of the log, or 0 if it is empty.
+// LastIndex returns the last index of the log, or 0 if the log is empty.
 func (s *Log) LastIndex() (uint64, error) { return s.log.Last(), nil }
 
 // storageExitDelay gives package storage time to end the process with its own, better error message.
@@ -54,7 +53,7 @@ func ReadEntry(log *storage.Log, index uint64, out *hraft.Log) error {
 	}
 	if err != nil {
 		if !errors.Is(err, storage.ErrClosed) {
-			// Raft panics on this error, which would preempt storage's message.
+			// Raft panics on this error. Wait, so that package storage can exit with its own message first.
 			time.Sleep(storageExitDelay)
 		}
 		return fmt.Errorf("read entry %d: %w", index, err)
@@ -67,8 +66,8 @@ func ReadEntry(log *storage.Log, index uint64, out *hraft.Log) error {
 // StoreLog appends one entry; see StoreLogs.
 func (s *Log) StoreLog(l *hraft.Log) error { return s.StoreLogs([]*hraft.Log{l}) }
 
-// StoreLogs appends entries, and returns when they are synced; writes.go has the exception for a leader.
-// Any error but storage.ErrClosed is fatal.
+// StoreLogs appends entries and waits for the sync, except that a leader may return earlier; see writes.go. Any error but
+// storage.ErrClosed is fatal.
 func (s *Log) StoreLogs(logs []*hraft.Log) error {
 	if len(logs) == 0 {
 		return nil
@@ -85,7 +84,8 @@ func (s *Log) StoreLogs(logs []*hraft.Log) error {
 
 func (s *Log) append(entries []storage.Entry) error {
 	s.writes.begin()
-	// Only commands are deferred. A new configuration takes effect at once, and may leave this replica as the only voter.
+	// Only the sync of commands is deferred. A new configuration takes effect at once, and may leave this replica as the only
+	// voter.
 	isNoCommand := func(e storage.Entry) bool { return e.Type != uint8(hraft.LogCommand) }
 	if slices.ContainsFunc(entries, isNoCommand) || !s.writes.mayDefer() {
 		defer s.writes.end()
@@ -119,10 +119,11 @@ func (s *Log) DeleteRange(low, high uint64) error {
 	case last == 0 || high < first || low > last:
 		return nil
 	case low <= first:
-		// A prefix, or the whole log. A prefix stops short of the entries that a follower is replaying after a snapshot
-		// transfer.
+		// The range is a prefix, or the whole log. When removing a prefix, keep the entries that a follower is replaying after a
+		// snapshot transfer.
 		end := high + 1
-		// Raft always retains the last entry after a snapshot. A range that includes it is a conflict, and must go entirely.
+		// Raft always retains the last entry after a snapshot. A range that includes the last entry therefore conflicts with the
+		// leader's log, and must be removed entirely.
 		if high < last && s.firstNeeded != nil {
 			end = min(end, s.firstNeeded())
 		}
@@ -140,12 +141,12 @@ func (s *Log) DeleteRange(low, high uint64) error {
 	return fmt.Errorf("cannot delete entries %d to %d from the middle of the log (%d to %d)", low, high, first, last)
 }
 
-// ReconcileLog discards the log unless it continues the snapshot at (index, term). hashicorp/raft would keep a
-// conflicting suffix forever (hashicorp/raft#697). It runs after a snapshot is installed, and at every open in case of
-// a crash in between. It reports whether the log extended past the snapshot, in which case Raft's cached last index may
-// be wrong.
+// ReconcileLog discards the log unless the log continues the snapshot at (index, term). hashicorp/raft would keep a conflicting
+// suffix forever (hashicorp/raft#697). ReconcileLog runs after a snapshot is installed, and at every open in case the process
+// crashed between the two steps. past reports whether the log extended beyond the snapshot, in which case Raft's cached last
+// index may be wrong.
 //
-// The snapshot must already be durable, because this may discard acknowledged entries.
+// The snapshot must already be durable, because ReconcileLog may discard acknowledged entries.
 func ReconcileLog(log *storage.Log, index, term uint64) (past bool, err error) {
 	first, last := log.First(), log.Last()
 	past = last > index
@@ -153,8 +154,8 @@ func ReconcileLog(log *storage.Log, index, term uint64) (past bool, err error) {
 	case last == 0:
 		return false, nil
 	case first > index:
-		// The log starts after the snapshot, so it was appended to this snapshot or a newer one. The caller
-		// rejects a gap.
+		// The log starts after the snapshot, so the entries were appended after this or a newer snapshot. The caller rejects a
+		// gap.
 		return past, nil
 	case last >= index:
 		// The log contains the snapshot's index. If the terms match there, so do all earlier entries.
@@ -166,7 +167,7 @@ func ReconcileLog(log *storage.Log, index, term uint64) (past bool, err error) {
 			return past, nil
 		}
 	}
-	// The log ends before the snapshot, or has another term at its index.
+	// The log ends before the snapshot, or has another term at the snapshot's index.
 	if err := log.TruncateFrom(first); err != nil {
 		return past, fmt.Errorf("discard the log that conflicts with the snapshot at %d: %w", index, err)
 	}

@@ -5,12 +5,12 @@ import (
 	"time"
 )
 
-// Operation times a call that must not block for long, such as a log write or an Apply. One goroutine calls Begin and
-// End, and the watchdog reads the elapsed time. Raft cannot detect such a stall, because its heartbeats continue while
-// the main loop is blocked (hashicorp/raft#503). It takes no lock, so timing a call is cheap. The zero value is idle.
+// Operation times a call that must not block for long, such as a log write or an Apply. One goroutine calls Begin and End, and
+// the watchdog reads the elapsed time. Raft cannot detect such a stall, because heartbeats continue while Raft's main loop is
+// blocked (hashicorp/raft#503). Operation takes no lock, so timing a call is cheap. The zero value is idle.
 type Operation struct {
 	start  atomic.Int64 // nanoseconds since processStart, or 0 if idle
-	exempt atomic.Int64 // nanoseconds that do not count towards the hang limit; see Excuse
+	exempt atomic.Int64 // nanoseconds that do not count towards the hang limit; see Exempt
 }
 
 var processStart = time.Now()
@@ -30,10 +30,10 @@ func (o *Operation) End() { o.start.Store(0) }
 // Idle reports whether no call is being timed.
 func (o *Operation) Idle() bool { return o.start.Load() == 0 }
 
-// Advance records progress, after which the hang limit starts again.
+// Advance records progress, which resets the time that counts towards the hang limit.
 func (o *Operation) Advance() { o.exempt.Store(sinceStart() - o.start.Load()) }
 
-// Running returns the duration of the current operation, with and without excused time. Both are 0 if it is idle.
+// Running returns the duration of the current call, with and without exempt time. Both are 0 if o is idle.
 func (o *Operation) Running() (total, counted time.Duration) {
 	b := o.start.Load()
 	if b == 0 {

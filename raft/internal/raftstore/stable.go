@@ -12,23 +12,23 @@ import (
 
 // Stable adapts a group's term and vote to hashicorp/raft.
 //
-// Raft writes a vote as two keys. A crash between them would pair the new term with an older candidate, whose next
-// request would be granted without a log check (hashicorp/raft#661). So the first key is buffered, and both are synced
-// as one record.
+// Raft writes a vote as two keys: the term, and then the candidate. A crash between the two writes would pair the new term with
+// an older candidate, whose next request would be granted without a log check (hashicorp/raft#661). So Stable buffers the first
+// key, and syncs both as one record.
 //
-// Raft panics if it cannot store the current term, so that error is fatal here. If it cannot store a vote, Raft safely
-// withholds the vote. Reads come from memory and cannot fail.
+// Raft panics if it cannot store the current term, so that error is fatal here. If storing a vote fails, Raft safely withholds
+// the vote. Reads come from memory and cannot fail.
 type Stable struct {
 	log      *storage.Log
 	writes   *Writes
-	voteTerm uint64 // owned by Raft's main goroutine
+	voteTerm uint64 // the buffered term of a vote; owned by Raft's main goroutine
 	fatal    func(msg string, err error)
 }
 
 var _ hraft.StableStore = (*Stable)(nil)
 
-// NewStable returns the adapter for the term and vote of log. It must share writes with the log's adapter.
-// fatal must not return.
+// NewStable returns the adapter for the term and vote of log. writes must be the same Writes that NewLog gets. fatal must not
+// return.
 func NewStable(log *storage.Log, writes *Writes, fatal func(msg string, err error)) *Stable {
 	return &Stable{log: log, writes: writes, fatal: fatal}
 }

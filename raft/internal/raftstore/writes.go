@@ -1,37 +1,39 @@
 package raftstore
 
-// A leader syncs a command while its followers do, so that a commit takes the time of one sync instead of two.
+// A leader syncs a command in parallel with its followers, so that a commit takes the time of one sync instead of two. With syncs
+// of 2 ms, a commit waits about 2 ms for the disks instead of 4 ms.
 //
-// hashicorp/raft counts the leader's copy as soon as StoreLogs returns, and only then replicates. So StoreLogs returns
-// before the write and the sync, and three rules keep the library's count true:
+// hashicorp/raft counts the leader's copy towards the quorum as soon as StoreLogs returns, and only then replicates. So StoreLogs
+// returns before the write and the sync, and three rules keep that safe:
 //
-//  1. Only a leader that needs another voter for its quorum returns early. Any other replica's copy counts at once.
-//  2. The transport holds back a follower's success until the leader has synced the same entries. The commit index
-//     therefore never passes the leader's disk.
-//  3. Every later write waits for the sync. That includes a new term, because a deposed leader acknowledges the entries
-//     that it already has without storing them again.
+//  1. StoreLogs returns early only on a leader that needs another voter for its quorum. Any other replica syncs first, because
+//     its copy counts at once.
+//  2. The transport delays a follower's successful response until the leader has synced the same entries. The commit index
+//     therefore never passes the leader's last synced entry.
+//  3. Every later write waits for the sync. That includes a new term, because a deposed leader acknowledges entries that are
+//     already in its log without storing them again.
 //
-// Waiting in Apply instead of rule 2 would be too late: followers, and the detection of rolled-back directories, would
-// already have seen the commit index.
+// Waiting in Apply instead of rule 2 would be too late: followers, and the detection of rolled-back directories, would already
+// have seen the commit index.
 
 import (
 	"math"
 	"sync/atomic"
 )
 
-// Writes orders and times the writes of Raft's main goroutine. The latest may still be syncing in the background.
+// Writes orders and times the writes of Raft's main goroutine. The latest write may still be syncing in the background.
 type Writes struct {
 	op       *Operation
 	mayDefer func() bool
-	deferred atomic.Pointer[deferredSync] // the latest, or nil; all earlier ones are done
+	deferred atomic.Pointer[deferredSync] // the latest deferred sync, or nil; all earlier syncs are done
 }
 
 type deferredSync struct {
-	first uint64 // the index of its first entry
+	first uint64 // the index of the first entry being synced
 	done  chan struct{}
 }
 
-// NewWrites returns the Writes of one Raft instance. op times them. mayDefer is called on Raft's main goroutine, and
+// NewWrites returns the Writes of one Raft instance. op times the writes. mayDefer is called on Raft's main goroutine, and
 // reports whether the replica is a leader that cannot commit without another voter.
 func NewWrites(op *Operation, mayDefer func() bool) *Writes {
 	return &Writes{op: op, mayDefer: mayDefer}
@@ -47,7 +49,7 @@ func (w *Writes) AwaitSynced(index uint64) {
 // Wait waits until all stored entries are synced.
 func (w *Writes) Wait() { w.AwaitSynced(math.MaxUint64) }
 
-// begin starts a write, which end or endAfter must end.
+// begin waits for any deferred sync, and starts a write. The caller must then call end or endAfter.
 func (w *Writes) begin() {
 	w.Wait()
 	w.op.Begin()
@@ -55,7 +57,8 @@ func (w *Writes) begin() {
 
 func (w *Writes) end() { w.op.End() }
 
-// endAfter runs sync in the background, for the entries from index first on. The watchdog times it as part of the write.
+// endAfter runs sync in the background, for the entries from index first on, and then ends the write. The watchdog therefore
+// times the sync as part of the write.
 func (w *Writes) endAfter(first uint64, sync func()) {
 	s := &deferredSync{first: first, done: make(chan struct{})}
 	w.deferred.Store(s)

@@ -9,21 +9,20 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Config is what the Sender and the Receiver of one group work with. All fields are required.
+// Config configures the Sender and the Receiver of one group. All fields are required.
 type Config struct {
-	Disk     *storage.Store // only for its free space
+	Disk     *storage.Store // used only to read the free space
 	Log      *storage.Log
 	State    *storage.State
 	Record   *Store
-	Streams  *stream.Set // the group's connections, to which the Receiver adds the accepted ones
+	Streams  *stream.Set // the group's connections; the Receiver adds accepted connections
 	Logger   *slog.Logger
 	Counters *Counters
-	// Incoming is shared by all groups of a node. It holds the estimated bytes of the snapshots that are being
-	// received.
+	// Incoming holds the estimated total bytes of the snapshots that are being received. All groups of a node share the counter.
 	Incoming *atomic.Int64
 
-	Rate        int64         // bytes per second by which a transfer outpaces the log
-	Idle        time.Duration // idle timeout of a stream, after which the transfer is resumed on another
+	Rate        int64         // bytes per second that a transfer may send on top of the log's growth rate
+	Idle        time.Duration // idle timeout of a stream, after which the transfer resumes on a new stream
 	DialTimeout time.Duration
 }
 

@@ -8,23 +8,26 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// A follower that receives a snapshot needs every entry that is written meanwhile, so the leader pins its log:
+// A follower that receives a snapshot also needs every entry that is written during the transfer. So the leader pins its log,
+// which means that the leader does not truncate these entries:
 //
 //	phase       the follower                  the leader's log
 //	copying     requests chunks               grows by what is published
-//	installing  replaces its state            the same
+//	installing  replaces its state            grows by what is published
 //	replaying   appends the pinned entries    is truncated behind the follower
 //
-// The pin therefore peaks at the end of the copy. A copy that is faster than the publishers pins less than its own size,
-// and a replay that is faster than they are ends.
+// The pin therefore peaks at the end of the copy. A copy that is faster than the publishers pins less than its own size, and a
+// replay that is faster than the publishers eventually ends. For example, while publishers write 16 MiB/s, a copy of 10 GiB at 80
+// MiB/s takes 128 s and pins 2 GiB.
 //
-// Only the leader's free disk space bounds the pin (see pinRoom). A fixed bound was rejected: some backlog always takes
-// longer to copy than the publishers need to reach it, and its copy would restart forever. If the room is too small:
+// Only the leader's free disk space bounds the pin; that bound is called the room (see pinRoom). A fixed bound was rejected: with
+// a large enough backlog, the publishers would always reach the bound before the copy ends, and the copy would restart forever.
+// If the room is too small:
 //
-//   - A copy that is faster than the publishers slows them down, if that lets it end before the room does.
+//   - A copy that is faster than the publishers throttles the publishers, if the copy can then finish within the room.
 //   - Any other copy is abandoned when the room is used up, and starts again. A slow follower must not slow the cluster (G8).
 
-// transferPhase is how far a follower has come with a snapshot.
+// transferPhase is the phase of a follower's transfer, as in the table above.
 type transferPhase int
 
 const (
@@ -36,13 +39,14 @@ const (
 const (
 	// unknownVolumeRoom is the room for a pin if the file system does not report its free space.
 	unknownVolumeRoom = 8 << 30
-	// throttleTime is how long one chunk can hold back the publishers. It is short, so that a follower that stalls releases them.
+	// throttleTime is how long one chunk request can throttle the publishers. The time is short, so that throttling ends soon if
+	// the follower stalls.
 	throttleTime = 250 * time.Millisecond
-	// throttledRate is the bytes per second by which the log may still grow while the publishers are held back.
+	// throttledRate is the bytes per second by which the log may still grow while the publishers are throttled.
 	throttledRate = 1 << 20
 )
 
-// pinUsage returns the bytes by which the log exceeds its usual size, and the room for them.
+// pinUsage returns the bytes by which the log exceeds its usual size, and the most bytes that may be pinned.
 func (o *Sender) pinUsage() (used, room int64) {
 	store := o.cfg.Disk
 	used = max(o.cfg.Log.Bytes()-o.leader.UsualLogBytes(), 0)
@@ -58,24 +62,27 @@ func (o *Sender) pinUsage() (used, room int64) {
 	}
 }
 
-// pinRoom returns how many bytes a group may pin on a disk that would otherwise have the given bytes free.
+// pinRoom returns how many bytes a group may pin. free is the free disk space without the pin, and warn and full are the free
+// bytes at which these space levels begin.
 //
-// The pin stays clear of the level warn, below which the largest backlogs stop growing and may drop messages. A disk that
-// is near that level already must still be able to send a copy. The group then gets a small share, clear of the level full.
+// The pin may use three quarters of the space above warn, because below warn the largest backlogs stop growing and may drop
+// messages. With 100 GiB free and warn at 20 GiB, the room is 60 GiB. A leader whose disk is already near warn must still be able
+// to send a copy. The group then gets share bytes, but at most half of the space above full.
 func pinRoom(free, warn, full, share int64) int64 {
 	ample := (free - warn) / 4 * 3
 	short := min(share, (free-full)/2)
 	return max(ample, short, 0)
 }
 
-// pinAllowance returns the part of room that a copy may have pinned after it has sent so many bytes. That is two thirds at
-// the estimated size. It never reaches room, because compressed data makes the estimate too low.
+// pinAllowance returns how much of room a copy may have pinned after sending sent bytes of an estimated size. The allowance is
+// half of room when half of size is sent, and two thirds at size. It never reaches room, because compressed data makes the
+// estimate too low.
 func pinAllowance(room, sent, size int64) int64 {
 	return int64(float64(room) * float64(sent) / float64(max(sent+size/2, 1)))
 }
 
-// needsThrottle reports whether a copy would run out of room at the publishers' rate, although it is faster than
-// they are, and would not if they were held back. rate is that of the copy, in bytes per second.
+// needsThrottle reports whether to throttle the publishers. That is the case if the copy is faster than the publishers, would run
+// out of room at their current rate, and would fit at throttledRate. rate is the copy's speed in bytes per second.
 func (o *Sender) needsThrottle(export *storage.Export, sent, size int64, rate float64) bool {
 	if sent <= o.cfg.Log.BytesAfter(export.Header().Index) {
 		// The copy is no faster than the publishers, and a slow follower must not slow the cluster (G8).
@@ -87,7 +94,7 @@ func (o *Sender) needsThrottle(export *storage.Export, sent, size int64, rate fl
 	return canFit && used > pinAllowance(room, sent, size)
 }
 
-// ShortOfLogSpace reports whether a copy needs the publishers to be held back. It does not block.
+// ShortOfLogSpace reports whether the publishers should be throttled so that a copy can finish. It does not block.
 func (o *Sender) ShortOfLogSpace() bool {
 	until := o.throttleUntil.Load()
 	return until != nil && time.Now().Before(*until)
@@ -115,7 +122,7 @@ func (o *Sender) CheckTransfers() {
 		// A case that does not continue the loop ends the transfer, which releases its pin.
 		switch {
 		case !s.reached() && (member || s.attempts > 0):
-			continue // it pins nothing
+			continue // the follower was never reached, so nothing is pinned
 		case !member:
 			// The follower was removed from the group.
 		case s.phase == phaseReplaying && o.leader.WithinTrailing(s.replayed):
@@ -137,8 +144,8 @@ func (o *Sender) CheckTransfers() {
 
 var errReclaiming = errors.New("the disk space of the previous attempt is still being freed")
 
-// reclaimWait delays new transfers after one was abandoned, until the free space has stopped rising. Storage deletes no
-// segment during an export, so a transfer that started at once would keep the space of the last one.
+// reclaimWait delays new transfers after an abandoned transfer, until the free space has stopped rising. Storage deletes no
+// segment during an export, so an immediate retry would keep the abandoned transfer's disk space from being freed.
 type reclaimWait struct {
 	free  int64 // the most free bytes seen
 	until time.Time
@@ -166,15 +173,16 @@ func (o *Sender) reclaiming() bool {
 
 // observe records the progress in a follower's report. leads is whether this replica still leads.
 func (s *transfer) observe(r Progress, leads bool) {
-	// Neither index suffices. The state is ahead of the log after a snapshot, and an old report may describe a log that
-	// the snapshot has discarded.
+	// Use the lower index, because neither is reliable alone. The state is ahead of the log after a snapshot, and an old report
+	// may describe a log that the snapshot has discarded.
 	replayed := min(r.LastIndex, r.Applied)
 	switch {
 	case !r.Live:
 	case s.phase == phaseInstalling && leads && r.Applied < s.index:
-		s.lastActive = time.Now() // a large snapshot takes long to install, and there is no progress to see
+		s.lastActive = time.Now() // Installing a large snapshot takes long and shows no progress, so do not let the transfer expire.
 	case s.phase != phaseReplaying && s.attempts == 0 && s.reached() && replayed > s.index:
-		// The response to InstallSnapshot was lost in an election, or another leader has supplied the follower.
+		// The follower is past the snapshot: the response to InstallSnapshot was lost in an election, or another leader has
+		// brought the follower up to date.
 		s.phase = phaseReplaying
 		s.replayed = replayed
 		s.lastActive = time.Now()
@@ -188,8 +196,8 @@ func (s *transfer) observe(r Progress, leads bool) {
 // reached reports whether the follower has ever responded.
 func (s *transfer) reached() bool { return !s.lastActive.IsZero() }
 
-// NeedsRecord reports whether a transfer depends on the current snapshot record. Raft would start another transfer if
-// the record changed before the follower has appended an entry to the snapshot.
+// NeedsRecord reports whether a transfer depends on the current snapshot record. Raft would start another transfer if the record
+// changed before the follower has appended an entry after the snapshot.
 func (o *Sender) NeedsRecord() bool {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -201,15 +209,15 @@ func (o *Sender) NeedsRecord() bool {
 	return false
 }
 
-// FirstNeeded returns the first index that the log must keep for the followers that are replaying it. Without
-// any, that is the highest uint64.
+// FirstNeeded returns the first index that the log must keep for the followers in phaseReplaying, or math.MaxUint64 if there are
+// none.
 func (o *Sender) FirstNeeded() uint64 {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	first := uint64(math.MaxUint64)
 	for _, s := range o.transfers {
 		if s.phase == phaseReplaying {
-			first = min(first, s.replayed) // the next append names the term of this entry
+			first = min(first, s.replayed) // the next append needs this entry's term for PrevLogTerm
 		}
 	}
 	return first

@@ -18,11 +18,11 @@ import (
 // ErrNotStaged means that neither the live nor the staged state covers a snapshot.
 var ErrNotStaged = errors.New("no matching snapshot is staged on this replica")
 
-// Follower is the replica that a Receiver receives for.
+// Follower is the local replica, for which a Receiver receives snapshots.
 type Follower interface {
 	// Applied returns the index of the live state.
 	Applied() uint64
-	// AcceptsTerm reports whether the replica runs, and knows of no term after the given one.
+	// AcceptsTerm reports whether the replica is running, and knows of no later term than term.
 	AcceptsTerm(term uint64) bool
 	// MarkBehind is called when the replica turns out to need the offered state.
 	MarkBehind()
@@ -33,8 +33,8 @@ type Follower interface {
 	RequestDiscard(size int64)
 }
 
-// Receiver receives snapshots from a leader. It stages a snapshot beside the live state, which it replaces only
-// when Raft has accepted the leader's InstallSnapshot RPC. It is safe for concurrent use.
+// Receiver receives snapshots from a leader. It stages a snapshot beside the live state, and replaces the live state only when
+// Raft has accepted the leader's InstallSnapshot RPC. A Receiver is safe for concurrent use.
 type Receiver struct {
 	cfg      Config
 	follower Follower
@@ -53,13 +53,13 @@ type Receiver struct {
 	received, size atomic.Int64 // see Progress
 }
 
-// NewReceiver returns an idle Receiver. Its waits for the disk end with ctx.
+// NewReceiver returns an idle Receiver. Waits for the disk end when ctx ends.
 func NewReceiver(ctx context.Context, cfg Config, follower Follower) *Receiver {
 	return &Receiver{cfg: cfg, follower: follower, ctx: ctx, slot: make(chan struct{}, 1)}
 }
 
-// Progress returns the bytes received in the running transfer, and its estimated size, which is never lower. Both are 0
-// if there is no transfer. It does not block.
+// Progress returns the bytes received in the running transfer, and the estimated size, which is at least received. Both are 0 if
+// there is no transfer. Progress does not block.
 func (in *Receiver) Progress() (received, size int64) {
 	received = in.received.Load()
 	return received, max(in.size.Load(), received)
@@ -113,7 +113,7 @@ func (in *Receiver) receive(t *transferStream) error {
 		return err
 	}
 	if in.hasApplied(o.Index) || in.stagedFor(o.Header) {
-		// The live state covers the snapshot, or an earlier attempt has staged it. The leader can send InstallSnapshot.
+		// The live state covers the snapshot, or an earlier attempt has staged the snapshot. The leader can send InstallSnapshot.
 		return t.send(messageStaged, nil)
 	}
 	in.follower.MarkBehind()
@@ -122,16 +122,16 @@ func (in *Receiver) receive(t *transferStream) error {
 	in.cfg.Incoming.Add(-o.Size)
 	if errors.Is(err, storage.ErrNoSpace) {
 		_ = t.send(messageRefused, []byte(err.Error()))
-		// The follower may make room by discarding its live state and log, if the group can do without them.
-		if others == 0 { // otherwise there may be room when the other groups have replaced their replicas
+		// The follower may make room by discarding its live state and log, if the group can do without this replica.
+		if others == 0 { // otherwise there may be room once the other groups' transfers have finished
 			in.follower.RequestDiscard(o.Size)
 		}
 	}
 	return err
 }
 
-// stage requests the missing chunks and writes them to disk. If they do not fit, it removes them and returns an error
-// that wraps storage.ErrNoSpace. See Follower.AdmitOffer for others.
+// stage requests the missing chunks and writes them to disk. If the snapshot does not fit, stage deletes the chunks and returns
+// an error that wraps storage.ErrNoSpace. See Follower.AdmitOffer for others.
 func (in *Receiver) stage(t *transferStream, o offer, others int64) (err error) {
 	in.DropStaged()
 	in.clean = false
@@ -214,9 +214,9 @@ func (in *Receiver) DropStaged() {
 	}
 }
 
-// Expire drops a staged snapshot that is unlikely to be installed: either the replica has caught up through another
-// leader's log, or the sender has been silent for longer than it waits itself (see Sender.Review). A staged
-// snapshot prevents local snapshots, so the log would otherwise grow forever. The owner calls Expire periodically.
+// Expire drops a staged snapshot that is unlikely to be installed: either the replica has caught up through another leader's log,
+// or the sender has been silent for so long that its own transfer has expired (see Sender.CheckTransfers). A staged snapshot
+// prevents local snapshots, so the log would otherwise grow forever. The owner calls Expire periodically.
 func (in *Receiver) Expire() {
 	applied := in.follower.Applied()
 	in.mu.Lock()
@@ -249,7 +249,7 @@ func (in *Receiver) removeStaleChunks() {
 	in.clean = !left
 }
 
-// takeStaged transfers ownership of the staged snapshot to the caller if it covers index, and otherwise returns nil.
+// takeStaged transfers ownership of the staged snapshot to the caller if the snapshot covers index, and otherwise returns nil.
 func (in *Receiver) takeStaged(index uint64) *storage.Import {
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -292,8 +292,8 @@ func (in *Receiver) CanInstall(index uint64) bool {
 	return in.staged != nil && in.header.Index >= index
 }
 
-// Install durably replaces the live state with the staged one. It must run on the apply goroutine, within
-// Store.WithRecordLocked. If the live state covers the snapshot already, it only advances the record.
+// Install durably replaces the live state with the staged state. It must run on the apply goroutine, within
+// Store.WithRecordLocked. If the live state covers the snapshot already, Install only advances the record.
 func (in *Receiver) Install(meta *hraft.SnapshotMeta) error {
 	r := MakeRecord(meta)
 	if im := in.takeStaged(meta.Index); im != nil && !in.hasApplied(meta.Index) {
@@ -305,7 +305,7 @@ func (in *Receiver) Install(meta *hraft.SnapshotMeta) error {
 			return err
 		}
 		in.cfg.Counters.Installed.Add(1)
-		// The copied state is newer than Raft's record of the snapshot. "receiving a snapshot" also names the state's index.
+		// Log the index of the copied state, which is newer than meta.Index, to match the message "receiving a snapshot".
 		in.cfg.Logger.Info("installed a snapshot from the leader", "index", in.cfg.State.Applied())
 		in.cfg.Record.SetLast(meta.Index, meta.Term)
 		return nil

@@ -15,7 +15,7 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Leader is the replica that a Sender sends for. Its methods must not block, or call the Sender.
+// Leader is the local replica, for which a Sender sends snapshots. The methods must not block, or call the Sender.
 type Leader interface {
 	// Leads reports whether the replica is the group's leader.
 	Leads() bool
@@ -23,7 +23,8 @@ type Leader interface {
 	Members() map[string]Progress
 	// UsualLogBytes returns the size beyond which the log counts as pinned.
 	UsualLogBytes() int64
-	// WithinTrailing reports whether a follower whose log ends at index needs no pin.
+	// WithinTrailing reports whether a follower whose log ends at index is within the entries that truncation retains anyway, and
+	// so needs no pin.
 	WithinTrailing(index uint64) bool
 	// GroupCount returns the number of groups that share the disk.
 	GroupCount() int
@@ -47,13 +48,13 @@ type Request struct {
 	Install func() error                            // sends the InstallSnapshot RPC
 }
 
-// Sender sends snapshots to followers. It pins the log after each snapshot until the follower has caught up; see
-// pin.go. It is safe for concurrent use.
+// Sender sends snapshots to followers, and pins the log after each snapshot until the follower has caught up; see pin.go. A
+// Sender is safe for concurrent use.
 type Sender struct {
 	cfg           Config
 	leader        Leader
 	throttleUntil atomic.Pointer[time.Time] // see ShortOfLogSpace
-	sourceTerm    atomic.Uint64             // see SourceTerm; mu can be held during a wait for the disk
+	sourceTerm    atomic.Uint64             // The result of SourceTerm. It is atomic because mu can be held during a wait for the disk.
 
 	mu        sync.Mutex
 	transfers map[string]*transfer // by server ID
@@ -65,26 +66,26 @@ func NewSender(cfg Config, leader Leader) *Sender {
 	return &Sender{cfg: cfg, leader: leader, transfers: map[string]*transfer{}}
 }
 
-// transfer is the snapshot transfer to one follower. Sender.mu guards all fields except index and attempt. The
-// export may be closed while a chunk is being read, which then fails.
+// transfer is the snapshot transfer to one follower. Sender.mu guards all fields except index and attempt. The export may be
+// closed while a chunk is being read, and the read then fails.
 type transfer struct {
 	index   uint64        // the index of the snapshot
-	attempt chan struct{} // capacity 1; full during an attempt, since an older term's may still be running
+	attempt chan struct{} // A semaphore that serializes attempts, because an attempt from an older term may still be running.
 
 	phase      transferPhase
 	export     *storage.Export
 	chunks     uint64    // how many different chunks of the export were requested
-	sent       int64     // their size
+	sent       int64     // the total bytes of these chunks
 	recounted  bool      // chunks and sent were reset because the follower started over
 	replayed   uint64    // where the follower's log ends; 0 before phaseReplaying
-	lastActive time.Time // the follower's last progress; zero if it was never reached, which pins nothing
+	lastActive time.Time // The time of the follower's last progress. If zero, the follower was never reached, and nothing is pinned.
 	attempts   int
 	term       uint64 // of the latest offer, or 0
 }
 
-// Deliver transfers the snapshot to the follower, and then calls req.Install. It blocks Raft's replication goroutine
-// for that follower; heartbeats have their own. After an error, another call for the same snapshot resumes the
-// transfer.
+// Deliver transfers the snapshot to the follower, and then calls req.Install. It blocks Raft's replication goroutine for that
+// follower, but not the heartbeats, which have a separate goroutine. After an error, another call for the same snapshot resumes
+// the transfer.
 func (o *Sender) Deliver(ctx context.Context, req Request) error {
 	if o.reclaiming() {
 		return errReclaiming
@@ -101,10 +102,10 @@ func (o *Sender) Deliver(ctx context.Context, req Request) error {
 		o.cfg.Counters.Failed.Add(1)
 		switch {
 		case errors.Is(err, storage.ErrExportGone), errors.Is(err, errTransferRefused):
-			// A refused export must not pin the log or the backlog, and the next one may be small enough.
+			// A refused export must not pin the log or the backlog, and the next export may be small enough to fit.
 			o.remove(req.To, s)
 		case errors.Is(err, errStartedOverTwice):
-			// Raft retries at once, which would pin the same log again before it is truncated.
+			// Raft retries at once, which would pin the same entries again before the log is truncated.
 			o.remove(req.To, s)
 			o.awaitReclaim()
 		}
@@ -130,7 +131,7 @@ func (o *Sender) enter(s *transfer, phase transferPhase) {
 	}
 }
 
-// begin returns the transfer to a follower, and starts a new one if the snapshot has changed.
+// begin starts an attempt and returns the transfer to a follower. The transfer is replaced if the snapshot has changed.
 func (o *Sender) begin(to string, index uint64) *transfer {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -164,7 +165,7 @@ func (o *Sender) remove(to string, s *transfer) {
 	s.closeExport()
 }
 
-// Sending reports whether a follower is receiving a snapshot, or the log that was pinned for it.
+// Sending reports whether a follower is receiving a snapshot, or replaying the pinned log.
 func (o *Sender) Sending() bool {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -218,7 +219,7 @@ func (s *transfer) closeExport() {
 	}
 }
 
-// exportOf returns the transfer's export. It starts a new one if there is none or storage has invalidated it.
+// exportOf returns the transfer's export. It starts a new export if there is none, or if storage has invalidated the old export.
 func (o *Sender) exportOf(ctx context.Context, s *transfer, to string) (*storage.Export, error) {
 	o.mu.Lock()
 	e := s.export
@@ -247,7 +248,7 @@ func (o *Sender) exportOf(ctx context.Context, s *transfer, to string) (*storage
 	return e, nil
 }
 
-// send serves the follower's chunk requests until it has staged the snapshot.
+// send offers the snapshot, and serves chunk requests until the follower has staged the snapshot.
 func (o *Sender) send(ctx context.Context, s *transfer, req Request) error {
 	dialCtx, cancel := context.WithTimeout(ctx, o.cfg.DialTimeout)
 	defer cancel()
@@ -261,7 +262,7 @@ func (o *Sender) send(ctx context.Context, s *transfer, req Request) error {
 		return err
 	}
 	t := &transferStream{conn: c, idle: o.cfg.Idle}
-	size, _, err := o.cfg.State.DiskUsage() // covers the export, whose segments are not deleted
+	size, _, err := o.cfg.State.DiskUsage() // an upper bound, because the export's segments are not deleted
 	if err != nil {
 		return err
 	}
@@ -273,15 +274,15 @@ func (o *Sender) send(ctx context.Context, s *transfer, req Request) error {
 	return o.serveChunks(ctx, s, t, export, proposal, req.InTerm)
 }
 
-// serveChunks answers the requests that follow an offer. The follower asks for one chunk at a time, until it has staged
-// or refused the snapshot. serveChunks paces the chunks, and slows the publishers if the pinned log would otherwise run
+// serveChunks answers the requests that follow an offer. The follower asks for one chunk at a time, until it has staged or
+// refused the snapshot. serveChunks rate-limits the chunks, and throttles the publishers if the pinned log would otherwise run
 // out of room before the copy ends.
 func (o *Sender) serveChunks(ctx context.Context, s *transfer, t *transferStream, export *storage.Export, offered offer,
 	inTerm func() bool) error {
 	limiter := rate.NewLimiter(rate.Limit(o.cfg.Rate), usualChunkSize)
 	began := time.Now()
-	var served int64            // bytes since then; an earlier attempt may have sent more
-	var published int64         // bytes by which the log has grown since then
+	var served int64            // bytes sent since began; an earlier attempt may have sent more
+	var published int64         // bytes by which the log has grown since began
 	counted := o.cfg.Log.Last() // the last entry that published includes
 	warned := false
 	for {
@@ -326,7 +327,7 @@ func (o *Sender) serveChunks(ctx context.Context, s *transfer, t *transferStream
 				o.cfg.Logger.Warn("little disk space is left for the log that a new copy needs; slowing publishers until the copy ends")
 			}
 		}
-		// The limit is on top of the publishers' rate. Otherwise it could make the copy slower than they are.
+		// Add the publishers' rate to the limit, so that the limit cannot make the copy slower than the publishers.
 		last := o.cfg.Log.Last()
 		published += max(o.cfg.Log.BytesAfter(counted)-o.cfg.Log.BytesAfter(last), 0)
 		counted = last
@@ -350,11 +351,11 @@ func (o *Sender) countChunk(s *transfer, n uint64, size int) (sent int64, err er
 	defer o.mu.Unlock()
 	if startsOver := n == 0 && s.chunks > 1; startsOver {
 		if s.recounted {
-			// A follower that keeps restarting must not keep the log pinned. It has no chunk now, so ending the
-			// transfer costs it no progress.
+			// A follower that keeps restarting must not keep the log pinned. The follower has no chunks at this point, so ending
+			// the transfer loses no progress.
 			return 0, errStartedOverTwice
 		}
-		// A follower that has restarted needs every chunk again, so those requests are progress.
+		// A follower that has restarted needs every chunk again, so the repeated requests count as progress.
 		s.recounted = true
 		s.chunks = 0
 		s.sent = 0

@@ -17,18 +17,17 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Store implements hashicorp/raft's SnapshotStore without snapshot files. The state database is the snapshot,
-// and a record in it gives the index up to which the log may be truncated. With NoSnapshotRestoreOnStart Raft trusts
-// the listed index, so only a durable record is listed. The record is in the same database as the state, so it never
-// claims more than the state holds.
+// Store implements hashicorp/raft's SnapshotStore without snapshot files. The state database is the snapshot, and a record in the
+// database gives the index up to which the log may be truncated. With NoSnapshotRestoreOnStart Raft trusts the index that List
+// returns, so only a durable record is listed. The record shares a database with the state, and so is never ahead of the state.
 //
-// InstallSnapshot RPCs have no body either. The state is transferred beforehand on a separate stream (see
-// Sender), so that Raft's main goroutine never reads from the network.
+// InstallSnapshot RPCs have no body either. The state is transferred beforehand on a separate stream (see Sender), so that Raft's
+// main goroutine never reads from the network.
 type Store struct {
 	state    *storage.State
 	ctx      context.Context // ends disk waits when the group closes
 	last     atomic.Pointer[Point]
-	recordMu sync.Mutex // serializes local snapshots with installed ones
+	recordMu sync.Mutex // serializes recording a local snapshot with installing a snapshot
 	mu       sync.Mutex
 	pending  *hraft.SnapshotMeta // accepted from the leader and not restored yet
 }
@@ -46,7 +45,8 @@ var (
 	errNoBody     = errors.New("this snapshot has no body")
 )
 
-// NewStore returns the store for a group's state. Its waits for the disk end with ctx. Last is zero until SetLast.
+// NewStore returns the store for a group's state. Waits for the disk end when ctx ends. Last returns zero until SetLast is
+// called.
 func NewStore(ctx context.Context, state *storage.State) *Store {
 	return &Store{state: state, ctx: ctx}
 }
@@ -62,11 +62,11 @@ func (s *Store) Last() Point {
 	return Point{}
 }
 
-// SetLast sets the result of Last. The owner calls it when it has checked or discarded the record on disk. This package
-// calls it for each record that it writes.
+// SetLast sets the result of Last. The owner calls SetLast after checking or discarding the record on disk. This package calls
+// SetLast after writing a record.
 func (s *Store) SetLast(index, term uint64) { s.last.Store(&Point{index, term}) }
 
-// List returns the durable record, if any. Its size is 0, so Raft sends no body with it.
+// List returns the durable record, if any. The snapshot's size is 0, so Raft sends no body.
 func (s *Store) List() ([]*hraft.SnapshotMeta, error) {
 	m, err := ReadRecord(s.state)
 	if m == nil {
@@ -105,7 +105,7 @@ func (s *Store) Open(id string) (*hraft.SnapshotMeta, io.ReadCloser, error) {
 	return l[0], io.NopCloser(bytes.NewReader(nil)), nil
 }
 
-// Create returns a sink for either a local snapshot, which Local persists, or one from the leader.
+// Create returns a sink for either a local snapshot, which Local persists, or a snapshot from the leader.
 func (s *Store) Create(version hraft.SnapshotVersion, index, term uint64, c hraft.Configuration, ci uint64,
 	_ hraft.Transport) (hraft.SnapshotSink, error) {
 	return &snapshotSink{store: s, meta: hraft.SnapshotMeta{
@@ -122,7 +122,7 @@ func (s *Store) TakePending() *hraft.SnapshotMeta {
 	return t
 }
 
-// WithRecordLocked returns the result of f, during which no local snapshot is recorded.
+// WithRecordLocked calls f and returns its result. No local snapshot is recorded while f runs.
 func (s *Store) WithRecordLocked(f func() error) error {
 	s.recordMu.Lock()
 	defer s.recordMu.Unlock()
@@ -150,7 +150,8 @@ func (k *snapshotSink) ID() string                { return k.meta.ID }
 func (k *snapshotSink) Write([]byte) (int, error) { return 0, errNoBody }
 func (k *snapshotSink) Cancel() error             { return nil }
 
-// persist durably records a local snapshot. It refuses to replace a newer installed one, before which the log is gone.
+// persist durably records a local snapshot. It refuses to replace a newer installed snapshot, because the log before that
+// snapshot is gone.
 func (k *snapshotSink) persist() error {
 	k.store.recordMu.Lock()
 	defer k.store.recordMu.Unlock()
@@ -162,7 +163,7 @@ func (k *snapshotSink) persist() error {
 	case exists && old.Index > k.meta.Index:
 		return errSuperseded
 	case exists && old.Index == k.meta.Index:
-		// There is nothing to write, but Raft truncates the log only after a snapshot.
+		// There is nothing to write. Report success anyway, because Raft truncates the log only after a snapshot.
 	default:
 		if err := k.store.state.PutSnapshotRecord(k.store.ctx, MakeRecord(&k.meta)); err != nil {
 			return fmt.Errorf("write snapshot record: %w", err)
@@ -174,7 +175,7 @@ func (k *snapshotSink) persist() error {
 	return nil
 }
 
-// Close finishes a local snapshot, or marks one from the leader as pending. Raft then restores it.
+// Close finishes a local snapshot. A snapshot from the leader is instead marked as pending, for Raft to restore next.
 func (k *snapshotSink) Close() error {
 	if k.persisted {
 		return nil
@@ -185,8 +186,7 @@ func (k *snapshotSink) Close() error {
 	return nil
 }
 
-// MakeRecord returns the record for m. It encodes the configuration as its index (u64) followed by hashicorp/raft's
-// encoding.
+// MakeRecord returns the record for m. The configuration is encoded as its index (u64) followed by hashicorp/raft's encoding.
 func MakeRecord(m *hraft.SnapshotMeta) storage.SnapshotRecord {
 	c := binary.BigEndian.AppendUint64(nil, m.ConfigurationIndex)
 	return storage.SnapshotRecord{Index: m.Index, Term: m.Term, Version: recordVersion,

@@ -11,7 +11,7 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// A snapshot is transferred on its own stream. Each message is kind u8, length u32 and a body:
+// A snapshot is transferred on a separate stream. Each message is kind u8, length u32 and a body:
 //
 //	sender   -> offer    term u64, snapshot index u64, estimated size u64, storage's export header
 //	receiver -> want     chunk number u64
@@ -19,7 +19,7 @@ import (
 //	receiver -> staged   the snapshot is on disk, or is not needed
 //	receiver -> refused  error text
 //
-// The receiver requests the first chunk that it lacks, so an interrupted transfer resumes where it stopped.
+// The receiver requests the first missing chunk, so an interrupted transfer resumes where it stopped.
 
 type messageKind uint8
 
@@ -34,7 +34,7 @@ const (
 const (
 	maxControlSize = 64 << 10
 	usualChunkSize = 1 << 20
-	maxChunkSize   = 64 << 20 // a larger value has a chunk of its own
+	maxChunkSize   = 64 << 20 // a stored value above usualChunkSize is sent as one larger chunk
 )
 
 var (
@@ -74,7 +74,7 @@ func (t *transferStream) receive(limit uint32) (messageKind, []byte, error) {
 	return messageKind(head[0]), body, err
 }
 
-// read reads n bytes in steps, so that memory follows the bytes received and the idle timeout applies to each step.
+// read reads n bytes in steps, so that memory is allocated only as bytes arrive, and the idle timeout applies to each step.
 func (t *transferStream) read(n int) (b []byte, err error) {
 	for at := 0; at < n; at = len(b) {
 		b = append(b, make([]byte, min(n-at, 256<<10))...)

@@ -1,8 +1,8 @@
-// Package stream carries all connections between two nodes: those of every group, and of every Kind, on one listener.
+// Package stream carries all connections between two nodes, for every group and every Kind, on one listener.
 //
 //   - No byte reaches a handler before the handshake has named the cluster, the group and the exact replica (handshake.go).
-//   - A silent or slow connection delays no other (Mux).
+//   - A silent or slow connection delays no other connection (Mux).
 //   - All connections of a replica can be closed at once, without blocking on a peer (Set).
 //
-// The package decides nothing about who may connect. Package raft does, in the function that it passes to NewMux.
+// The package does not decide who may connect. Package raft decides that, in the route function passed to NewMux.
 package stream

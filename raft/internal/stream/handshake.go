@@ -12,19 +12,20 @@ import (
 	"github.com/posthouse/posthouse/storage/protocol"
 )
 
-// Every connection starts with a handshake, so that one listener can serve all groups and no byte reaches the wrong
-// group or replica:
+// Every connection starts with a handshake, so that one listener can serve all groups and no byte reaches the wrong group or
+// replica:
 //
 //	preamble: magic "PHRF", versions, kind u8, group u32, length u16, and within that length the cluster,
 //	          formation, from, to and incarnation, each as length u16 and bytes
 //	response: status u8, versions, length u16, text (if OK, the responder's incarnation)
 //	versions: the sender's protocol.Range, as min u8 and max u8
 //
-// Every version must keep this layout, so that any two nodes can explain a refusal. The preamble may gain fields at its end.
+// Every protocol version must keep this layout, so that any two nodes can explain a refusal. Fields may be appended to the
+// preamble.
 //
-// Numbers are big endian. The "to" field names the exact replica, because hashicorp/raft does not check which one an
-// RPC reaches: an emptied directory at the old address would otherwise acknowledge and vote as its predecessor. The
-// incarnations detect rollbacks; see raft/rollback.go.
+// Numbers are big endian. The "to" field names the exact replica, because hashicorp/raft does not check which replica an RPC
+// reaches: an emptied directory at the old address would otherwise acknowledge and vote as its predecessor. The incarnations
+// detect rollbacks; see raft/rollback.go.
 
 const (
 	preambleMagic   = "PHRF"
@@ -39,12 +40,12 @@ const (
 	KindRaft     Kind = 1 // hashicorp/raft's RPCs for one group
 	KindControl  Kind = 2 // status exchange between nodes
 	KindTransfer Kind = 3 // snapshot transfer
-	KindCut      Kind = 8 // holds a leader for a consistent cut, and reads its export
+	KindCut      Kind = 8 // pauses a leader for a consistent cut, and reads the export
 )
 
-// Preamble is the first message of the dialer. It says who calls whom, and for what.
+// Preamble is the dialer's first message. It identifies both ends, and the purpose of the connection.
 type Preamble struct {
-	Versions    protocol.Range // of the dialer; Handshake sets it
+	Versions    protocol.Range // of the dialer; set by Handshake
 	Kind        Kind
 	Group       uint32
 	Cluster     string
@@ -113,8 +114,7 @@ const (
 	StatusRefused      Status = 5 // any other reason; see the text
 )
 
-// Response answers a Preamble. Text is the responder's incarnation, or the reason for a refusal.
-// It is cut to 512 bytes.
+// Response answers a Preamble. Text is the responder's incarnation, or the reason for a refusal, and is truncated to 512 bytes.
 type Response struct {
 	Status Status
 	Text   string
@@ -138,7 +138,7 @@ func (a Response) append(b []byte) []byte {
 	return append(b, text...)
 }
 
-// readResponse reads exactly one response and returns its text. A status other than OK is a *refusal.
+// readResponse reads exactly one response and returns its text. For a status other than StatusOK, the error is a *Refusal.
 func readResponse(r io.Reader) (string, error) {
 	var head [5]byte
 	if _, err := io.ReadFull(r, head[:]); err != nil {

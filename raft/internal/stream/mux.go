@@ -11,14 +11,14 @@ import (
 	"github.com/posthouse/posthouse/storage/protocol"
 )
 
-// Mux shares one listener among all groups and stream types. Each connection's TLS handshake and preamble are read on
-// its own goroutine, so a silent client delays no other.
+// Mux shares one listener among all groups and stream types. Each connection's TLS handshake and preamble are read on a separate
+// goroutine, so a silent client delays no other client.
 type Mux struct {
 	ln      net.Listener
 	timeout time.Duration
 	logger  *slog.Logger
-	// route returns the handler for a preamble, and the response to send. The handler runs on the connection's
-	// goroutine and owns the connection. A nil handler refuses it.
+	// route returns the handler for a preamble, and the response to send. The handler runs on the connection's goroutine and owns
+	// the connection. If the handler is nil, the connection is refused.
 	route func(c net.Conn, p Preamble) (handler func(net.Conn), a Response)
 
 	ctx    context.Context // canceled by Close
@@ -26,8 +26,8 @@ type Mux struct {
 	wg     sync.WaitGroup
 }
 
-// NewMux starts to accept connections, and takes ownership of ln. timeout bounds each handshake. route is called
-// concurrently. It returns the response to send, and the handler that then owns the connection, or nil to refuse it.
+// NewMux starts to accept connections, and takes ownership of ln. timeout bounds each handshake. route is called concurrently,
+// and returns a handler and the response to send. The handler then owns the connection; a nil handler refuses the connection.
 func NewMux(ln net.Listener, timeout time.Duration, logger *slog.Logger,
 	route func(net.Conn, Preamble) (func(net.Conn), Response)) *Mux {
 	m := &Mux{ln: ln, timeout: timeout, logger: logger, route: route}
@@ -44,7 +44,7 @@ func (m *Mux) accept() {
 			if m.ctx.Err() != nil || errors.Is(err, net.ErrClosed) {
 				return
 			}
-			// Most likely out of file descriptors, which is temporary.
+			// The process is most likely out of file descriptors, which is temporary.
 			m.logger.Warn("accept failed", "error", err)
 			time.Sleep(backoff)
 			backoff = min(2*backoff, time.Second)
@@ -76,7 +76,7 @@ func (m *Mux) handshake(c net.Conn) (func(net.Conn), error) {
 	}
 	p, err := readPreamble(c)
 	if errors.Is(err, errPreamble) {
-		// An answer tells a dialer with TLS that this node is running.
+		// Respond anyway, so that a dialer that uses TLS can tell that this node is running without TLS.
 		_, _ = c.Write(Refuse(StatusRefused, err.Error()).append(nil))
 	}
 	if err != nil {

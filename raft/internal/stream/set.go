@@ -7,9 +7,9 @@ import (
 	"sync"
 )
 
-// Set tracks all connections of one group, in both directions, so that they can be closed together. That is the
-// only way to depose a leader with a hung disk, which keeps sending heartbeats (hashicorp/raft#503).
-// It is safe for concurrent use.
+// Set tracks all connections of one group, in both directions, so that they can be closed together. Closing the connections is
+// the only way to depose a leader with a hung disk, because such a leader keeps sending heartbeats (hashicorp/raft#503). A Set is
+// safe for concurrent use.
 type Set struct {
 	mu        sync.Mutex
 	open      map[*Conn]struct{}
@@ -19,7 +19,7 @@ type Set struct {
 	served sync.WaitGroup // open streams that have a serving goroutine
 }
 
-// Conn is one connection of a group. Its user must close it; Disconnect closes only the underlying connection.
+// Conn is one connection of a group. The user must always call Close, because Disconnect closes only the underlying connection.
 type Conn struct {
 	net.Conn
 	owner  *Set
@@ -32,7 +32,8 @@ var errStalled = errors.New("the group's disk or state machine has stalled")
 // NewSet returns an empty set that accepts streams.
 func NewSet() *Set { return &Set{open: map[*Conn]struct{}{}} }
 
-// Add registers a connection, or closes it and returns an error. If served is set, Wait waits until it is closed.
+// Add registers c. If the Set refuses new streams, Add closes c and returns the reason. If served is set, Wait blocks until the
+// returned Conn is closed.
 func (s *Set) Add(c net.Conn, served bool) (*Conn, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -95,7 +96,7 @@ func (s *Set) abortAndUnlock() {
 	for st := range s.open {
 		broken = append(broken, st.Conn)
 		if !st.served {
-			delete(s.open, st) // the transport may never use this pooled connection again
+			delete(s.open, st) // The connection is pooled, so the transport may never use or close it again.
 		}
 	}
 	s.mu.Unlock()
@@ -115,7 +116,7 @@ func Abort(c net.Conn) {
 // Wait blocks until all served streams are closed. Call Disconnect first.
 func (s *Set) Wait() { s.served.Wait() }
 
-// Close closes the connection, and removes it from its Set. It may be called more than once.
+// Close closes the connection, and removes it from the Set. Close may be called more than once.
 func (st *Conn) Close() error {
 	err := st.Conn.Close()
 	st.once.Do(func() {

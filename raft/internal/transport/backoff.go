@@ -9,12 +9,11 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/stream"
 )
 
-// heartbeatAcks records the last successful heartbeat to each follower.
+// heartbeatAcks records the last successful heartbeat to each follower, in order to keep the library's backoff short.
 //
-// hashicorp/raft backs off for up to 10 s after a failed append, so a follower that comes back would get no entries for
-// that long, and a leader failure in that time would take longer to recover from. Heartbeats back off for at most half
-// a heartbeat timeout. The transport therefore holds back an append's error until a heartbeat succeeds, which keeps the
-// library's backoff short.
+// hashicorp/raft backs off for up to 10 s after a failed append. A follower that comes back would get no entries for that long,
+// and a failover in that time would be slower. Heartbeats back off for at most half a heartbeat timeout, which is 300 ms by
+// default. The transport therefore delays returning an append's error until a heartbeat succeeds.
 type heartbeatAcks struct {
 	mu      sync.Mutex
 	latest  map[hraft.ServerID]HeartbeatAck
@@ -28,7 +27,8 @@ type HeartbeatAck struct {
 	Reach Reach
 }
 
-// record stores an acknowledgement. One that follows the previous by more than maxGap starts a new series.
+// record stores an acknowledgement. A heartbeat sent more than maxGap after the previous acknowledged heartbeat starts a new
+// series.
 func (a *heartbeatAcks) record(id hraft.ServerID, sent time.Time, r Reach, maxGap time.Duration) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -54,13 +54,13 @@ func (t *Transport) RecentAck(replica string) (HeartbeatAck, bool) {
 	return ack, time.Since(ack.Sent) <= t.cfg.LiveTimeout
 }
 
-// isHeartbeat reports whether args is a heartbeat, in which the library leaves these fields zero.
+// isHeartbeat reports whether args is a heartbeat. The library leaves the fields checked here zero in a heartbeat.
 func isHeartbeat(args *hraft.AppendEntriesRequest) bool {
 	return len(args.Entries) == 0 && args.PrevLogEntry == 0 && args.LeaderCommitIndex == 0
 }
 
-// AppendEntries adds entries to the request (see Replica.PrepareAppend) and sends it, after any delay by the pacer. If
-// a request other than a heartbeat fails, it releases the entries and blocks in awaitFollower before it returns the
+// AppendEntries adds entries to the request (see Replica.PrepareAppend) and sends the request, after any delay by the pacer. If a
+// request other than a heartbeat fails, AppendEntries releases the entries and blocks in awaitFollower before returning the
 // error.
 func (t *Transport) AppendEntries(id hraft.ServerID, target hraft.ServerAddress, args *hraft.AppendEntriesRequest,
 	resp *hraft.AppendEntriesResponse) error {
@@ -68,7 +68,7 @@ func (t *Transport) AppendEntries(id hraft.ServerID, target hraft.ServerAddress,
 		return err
 	}
 	if t.pacer.wait(t.ctx, id, args) && !t.replica.Leads(id, args.Term) {
-		return stream.ErrNotLeader // the request would postpone the next election
+		return stream.ErrNotLeader // The leadership ended during the delay, and the request would postpone the next election.
 	}
 	sent := time.Now()
 	r, err := t.replicate(target, args)
@@ -88,8 +88,8 @@ func (t *Transport) AppendEntries(id hraft.ServerID, target hraft.ServerAddress,
 	return err
 }
 
-// replicate sends an append, and holds back a success until the leader has synced the entries too. Raft has already
-// counted the leader's copy, so the response can commit them; see raftstore/writes.go.
+// replicate sends an append, and delays a successful response until the leader has synced the entries too. Raft has already
+// counted the leader's copy, so the response can commit the entries; see raftstore/writes.go.
 func (t *Transport) replicate(target hraft.ServerAddress, args *hraft.AppendEntriesRequest) (rpcResponse, error) {
 	r, err := t.call(target, rpcRequest{Append: args})
 	if err != nil || !r.Append.Success || len(args.Entries) == 0 {
@@ -97,15 +97,17 @@ func (t *Transport) replicate(target hraft.ServerAddress, args *hraft.AppendEntr
 	}
 	received := time.Now()
 	t.cfg.AwaitSynced(args.Entries[len(args.Entries)-1].Index)
-	// Raft also takes the response as proof that it still leads. A follower elects no other leader for a heartbeat
-	// timeout, so a short hold is harmless. After a long one the follower is asked again, and stores nothing twice.
+	// Raft also takes the response as proof that this replica still leads. A follower elects no other leader for a heartbeat
+	// timeout, so a short delay is harmless. After a long delay, repeat the append to get a fresh response. The follower stores
+	// nothing twice.
 	if isStale := time.Since(received) > t.cfg.HeartbeatTimeout/10; isStale {
 		return t.call(target, rpcRequest{Append: args})
 	}
 	return r, nil
 }
 
-// awaitFollower blocks until the follower acknowledges a new heartbeat, or this replica stops leading it in term.
+// awaitFollower blocks until the follower acknowledges a new heartbeat, or this replica is no longer the follower's leader in
+// term.
 func (t *Transport) awaitFollower(id hraft.ServerID, term uint64) {
 	failed := time.Now()
 	tick := time.NewTicker(max(t.cfg.HeartbeatTimeout/6, 10*time.Millisecond))

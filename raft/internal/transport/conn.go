@@ -17,8 +17,8 @@ import (
 //	request:  an rpcRequest, then the Data of each appended entry as length u32 (big endian) and bytes
 //	response: an rpcResponse
 //
-// The two structs are encoded with gob. Entry data stays outside them, so that the receiver reads it straight into its
-// final buffer. The library's own transport grows that buffer in steps, which cost a sixth of the CPU time.
+// The two structs are encoded with gob. Entry data is sent outside the structs, so that the receiver reads the data straight into
+// the final buffer. The library's own transport grows that buffer in steps, which was measured at a sixth of the CPU time.
 type rpcConn struct {
 	net.Conn
 	r   *bufio.Reader
@@ -47,12 +47,14 @@ type rpcResponse struct {
 	Reach      Reach // only in response to a heartbeat
 }
 
-// Reach describes a node's contact with the other members on the control streams. The transport only carries it.
+// Reach describes a node's contact with the other members on the control streams. The transport only carries the value; see
+// raft/reach.go.
 type Reach struct {
 	// Lost counts the members that have not responded for membership.StallTimeout.
 	Lost int
-	// Unsteady counts the members that have not responded throughout the last membership.StallTimeout. A fault begins and ends at
-	// slightly different times on each stream, so a prospective leader is judged by this higher number.
+	// Unsteady counts the members whose contact was interrupted at any time in the last membership.StallTimeout. A fault begins
+	// and ends at slightly different times on each stream, so a prospective leader is judged by this higher number instead of
+	// Lost.
 	Unsteady int
 	// CanLead means that the replica has caught up and has disk space.
 	CanLead bool
@@ -60,7 +62,7 @@ type Reach struct {
 
 const (
 	rpcBufferBytes = 16 << 10 // one TLS record; larger reads and writes bypass the buffers
-	// maxEntryBytes bounds what a length on the wire can allocate. Commands are far smaller.
+	// maxEntryBytes bounds the allocation that a length on the wire can cause. Commands are far smaller.
 	maxEntryBytes = 256 << 20
 )
 

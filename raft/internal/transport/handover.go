@@ -11,18 +11,20 @@ var errStillBehind = errors.New("the follower has not caught up since the last a
 
 // handoverGuard prevents a leadership transfer that would never end.
 //
-// hashicorp/raft asks the follower's replication goroutine to catch up, through a channel with room for one request. If
-// that goroutine is waiting for the follower, the transfer times out and its request stays in the channel. A second
-// transfer then blocks without a timeout, and the leader refuses all commands meanwhile. If the term ends first, the
-// replica also refuses them whenever it leads again.
+// For a transfer, hashicorp/raft asks the follower's replication goroutine to catch up, through a channel with room for one
+// request. If that goroutine is waiting for the follower, the transfer times out and the request stays in the channel. A second
+// transfer then blocks without a timeout, and the leader refuses all commands meanwhile. If the term ends first, the replica also
+// refuses commands whenever it leads again.
 //
-// So after a failed transfer, the follower must acknowledge the log as of that moment, which frees the goroutine.
+// So after a failed transfer, the guard allows another only when the follower has acknowledged the log as of the failure, which
+// shows that the goroutine is free. For example, if a transfer fails while the log ends at index 100, the follower must first
+// acknowledge index 100.
 type handoverGuard struct {
 	mu        sync.Mutex
 	followers map[hraft.ServerID]*followerProgress
 }
 
-// followerProgress is valid for one term, because each term has new replication goroutines.
+// followerProgress is valid for a single term, because each term has new replication goroutines.
 type followerProgress struct {
 	term     uint64
 	matched  uint64 // the last index that the follower has acknowledged
@@ -36,7 +38,7 @@ func (g *handoverGuard) progressLocked(id hraft.ServerID, term uint64) *follower
 		p = &followerProgress{term: term}
 		g.followers[id] = p
 	case p.term > term:
-		return new(followerProgress) // late news of an earlier term has no effect
+		return new(followerProgress) // ignore a late result from an earlier term
 	}
 	return p
 }
@@ -62,9 +64,9 @@ func (g *handoverGuard) allows(id hraft.ServerID, term uint64) bool {
 	return p.matched >= p.required
 }
 
-// HandOver calls transfer, which must ask Raft to move the leadership of term to the follower id, and returns its error.
-// Requests are sent without delay meanwhile. HandOver fails at once if an earlier transfer to the follower has failed,
-// and the follower has not caught up since. Calls must not overlap.
+// HandOver calls transfer and returns its error. transfer must ask Raft to move the leadership of term to the follower id. The
+// pacer delays no request meanwhile. HandOver fails at once if an earlier transfer to the follower has failed, and the follower
+// has not caught up since. Calls must not overlap.
 func (t *Transport) HandOver(id hraft.ServerID, term uint64, transfer func() error) error {
 	if !t.handovers.allows(id, term) {
 		return errStillBehind

@@ -13,15 +13,16 @@ import (
 // repeatInterval is how often an idle leader repeats a commit index that the follower has acknowledged.
 const repeatInterval = 4 * time.Second
 
-// idlePacer delays the requests of an idle leader, so that they are few and all groups send theirs together.
+// idlePacer delays the requests of an idle leader, so that there are few requests and all groups send at the same moment.
 //
-// hashicorp/raft sends each follower five to ten heartbeats per timeout, and an empty append after each commit timeout.
-// It sends them at random times, and each one wakes two nodes. The pacer delays a heartbeat until the next multiple of
-// its interval, and an append that tells the follower nothing new until the next multiple of repeatInterval. Raft sees
-// only a slower network: the pacer never invents a response, which would count towards the lease and VerifyLeader.
+// hashicorp/raft sends each follower five to ten heartbeats per timeout, and an empty append after each commit timeout. These
+// requests come at random times, and each wakes two nodes. The pacer delays a heartbeat until the next multiple of interval, and
+// an append that tells the follower nothing new until the next multiple of repeatInterval. By default, an idle follower thus gets
+// a heartbeat every 200 ms instead of every 60 to 120 ms, and an empty append every 4 s. Raft sees only a slower network: the
+// pacer never fakes a response, which would count towards the lease and VerifyLeader.
 //
-// A delayed append blocks the follower's replication goroutine. Log writes and leadership transfers need that goroutine,
-// so nothing is delayed during either. No heartbeat is delayed during VerifyLeader.
+// A delayed append blocks the follower's replication goroutine. Log writes and leadership transfers need that goroutine, so
+// nothing is delayed during either. No heartbeat is delayed during VerifyLeader.
 type idlePacer struct {
 	interval time.Duration // between heartbeats
 	last     func() uint64 // returns the last index of the log
@@ -30,7 +31,7 @@ type idlePacer struct {
 	followers map[hraft.ServerID]followerPace
 	urgent    int           // log writes and leadership transfers in progress
 	verifying int           // VerifyLeader calls in progress
-	changed   chan struct{} // closed when a delay may have to end; nil if no request waits for it
+	changed   chan struct{} // closed when a delay may have to end; nil if no request is waiting
 }
 
 // followerPace is what a follower has acknowledged since its last failed request.
@@ -43,15 +44,16 @@ func newIdlePacer(interval time.Duration, last func() uint64) *idlePacer {
 	return &idlePacer{interval: interval, last: last, followers: map[hraft.ServerID]followerPace{}}
 }
 
-// wait blocks until a request is due, and reports whether it has blocked.
+// wait blocks until a request is due, and reports whether the request was delayed.
 func (p *idlePacer) wait(ctx context.Context, id hraft.ServerID, args *hraft.AppendEntriesRequest) (delayed bool) {
 	if len(args.Entries) > 0 {
 		return false
 	}
 	for start := time.Now(); ; delayed = true {
 		due, changed := p.due(id, args, start)
-		// An append is delayed only if its commit index is the end of the log, so that no entry waits behind it.
-		// A write that p.last does not show yet is either in progress, which due has seen, or will close changed.
+		// An append is delayed only if its commit index is the end of the log, so that no entry has to wait for the delay. No
+		// write can be missed: a write that p.last does not show yet is either in progress, which p.due has seen, or will close
+		// changed.
 		if !due.After(time.Now()) || (!isHeartbeat(args) && args.LeaderCommitIndex != p.last()) {
 			return delayed
 		}
@@ -65,7 +67,8 @@ func (p *idlePacer) wait(ctx context.Context, id hraft.ServerID, args *hraft.App
 	}
 }
 
-// due returns when to send a request without entries that Raft made at start. The zero time means at once.
+// due returns when to send a request without entries that Raft made at start, and a channel that is closed when the result may
+// change. The zero time means at once.
 func (p *idlePacer) due(id hraft.ServerID, args *hraft.AppendEntriesRequest,
 	start time.Time) (time.Time, chan struct{}) {
 	p.mu.Lock()
@@ -86,7 +89,8 @@ func (p *idlePacer) due(id hraft.ServerID, args *hraft.AppendEntriesRequest,
 	return due, p.changed
 }
 
-// record notes the outcome of a request. After a failure the follower may have restarted and lost its commit index.
+// record notes the outcome of a request. A failure clears the follower's state, because the follower may have restarted and lost
+// its commit index.
 func (p *idlePacer) record(id hraft.ServerID, args *hraft.AppendEntriesRequest, sent time.Time, ok bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -99,7 +103,7 @@ func (p *idlePacer) record(id hraft.ServerID, args *hraft.AppendEntriesRequest, 
 	case isHeartbeat(args):
 		f.heartbeat = sent
 	case len(args.Entries) == 0:
-		// A follower commits only as far as the request proves its log; see raft/rpc_admit.go.
+		// A follower commits only as far as the request proves that the logs match; see raft/rpc_admit.go.
 		f.term = args.Term
 		f.commit = min(args.LeaderCommitIndex, args.PrevLogEntry)
 	}
@@ -123,7 +127,7 @@ func (p *idlePacer) notifyLocked() {
 	}
 }
 
-// BeginVerify sends heartbeats without delay until the matching EndVerify, because VerifyLeader waits for them.
+// BeginVerify stops delaying heartbeats until the matching EndVerify, because VerifyLeader waits for the responses.
 func (t *Transport) BeginVerify() { t.pacer.add(&t.pacer.verifying, 1) }
 
 // EndVerify undoes one BeginVerify.
@@ -132,8 +136,8 @@ func (t *Transport) EndVerify() { t.pacer.add(&t.pacer.verifying, -1) }
 // PaceLog returns the log that Raft must write through, so that no request is delayed during a write.
 func (t *Transport) PaceLog(log hraft.LogStore) hraft.LogStore { return pacedLog{log, t.pacer} }
 
-// pacedLog reports log writes to the pacer. A delayed append blocks the goroutine that will replicate the new entries,
-// so it makes its round trip while the leader writes them.
+// pacedLog reports log writes to the pacer. A delayed append blocks the goroutine that will replicate the new entries. Releasing
+// the append at the start of a write lets its round trip overlap with the write.
 type pacedLog struct {
 	hraft.LogStore
 	pacer *idlePacer

@@ -1,8 +1,11 @@
 package transport
 
-// All followers notice a silent leader at the same moment; see raft/election.go. If they campaigned at once, each would
-// vote for itself, and the next attempt would come an election timeout later. So they take turns. The turns only delay
-// and repeat pre-votes, which change no state, so safety does not depend on them.
+// All followers notice a silent leader at the same moment; see raft/election.go. If all campaigned at once, each would vote for
+// itself, and the next attempt would come an election timeout later. So the followers take turns, in the order of
+// Replica.CampaignRank. With the default turn of 60 ms, the voters of rank 0, 1 and 2 request pre-votes after 10, 70 and 130 ms,
+// and retry a refused request after 150 ms.
+//
+// The turns only delay and repeat pre-votes, which change no state, so safety does not depend on the turns.
 
 import (
 	"time"
@@ -14,43 +17,44 @@ import (
 
 const turnsPerTimeout = 10 // a turn is 60 ms by default
 
-// RequestPreVote sends a pre-vote request in the replica's turn, if it may campaign. It repeats a refused request,
-// because a voter refuses until it has noticed the leader's silence itself.
+// RequestPreVote sends a pre-vote request in the replica's turn, if the replica may campaign. A refused request is retried,
+// because a voter refuses until it has noticed the leader's silence too.
 func (t *Transport) RequestPreVote(_ hraft.ServerID, to hraft.ServerAddress, args *hraft.RequestPreVoteRequest,
 	resp *hraft.RequestPreVoteResponse) error {
 	t.round.Store(args)
 	turn := t.cfg.HeartbeatTimeout / turnsPerTimeout
 	rank := t.replica.CampaignRank(t.cfg.ID)
 	ownTurn := time.Duration(rank) * turn
-	// After this, Raft may have begun another round, and then ignores the response.
+	// After roundEnds, Raft may have begun another round of pre-votes, and then ignores the response.
 	roundEnds := time.Now().Add(t.cfg.HeartbeatTimeout + t.cfg.DiskAllowance())
-	// Half a turn more keeps a repetition away from the start of another voter's turn.
+	// The extra half turn keeps a retry from coinciding with the start of another voter's turn.
 	pause := 2*turn + turn/2
 
-	// Even the first waits a little, since the others' last contact with the leader may have been slightly later.
+	// Even rank 0 waits a little, because the other voters' last contact with the leader may have been slightly later.
 	tick.Sleep(t.ctx, turn/6+ownTurn)
 	for {
 		if wait := t.earlierCandidateDelay(rank); wait > 0 {
-			tick.Sleep(t.ctx, wait+ownTurn) // if the rival fails, those that have waited for it take turns again
+			tick.Sleep(t.ctx, wait+ownTurn) // ownTurn staggers the waiting voters again, in case the earlier candidate fails.
 		}
 		if t.round.Load() != args || !t.replica.Campaigns(args.Term) {
-			return nil // resp is a refusal
+			return nil // the zero resp is a refusal
 		}
 		sent := time.Now()
 		r, err := t.campaign(to, rpcRequest{PreVote: args})
 		*resp = r.PreVote
 		onSlowDisks := t.cfg.DiskAllowance() > 0
 		if resp.Granted {
-			// On a slow network, this request may have crossed that of a rival.
+			// On a slow network, this request may have crossed another candidate's request.
 			wait := t.earlierCandidateDelay(rank)
 			if onSlowDisks && time.Since(sent) > pause {
-				// The voter may have been syncing a vote. That candidate's request or first heartbeat is then about to arrive.
+				// The slow response suggests that the voter was syncing a vote for another candidate. That candidate's vote
+				// request or first heartbeat is then about to arrive.
 				wait = max(wait, pause)
 			}
 			tick.Sleep(t.ctx, min(wait, time.Until(roundEnds)))
 			return err
 		}
-		// On slow disks the next round is far away, so the request is repeated until then, even after an error.
+		// On slow disks the next round is far away, so the request is retried until that round, even after an error.
 		isLast := err != nil || time.Until(roundEnds) <= pause
 		if resp.Term > args.Term || (isLast && !onSlowDisks) || !tick.Sleep(t.ctx, pause) {
 			return err
@@ -58,13 +62,13 @@ func (t *Transport) RequestPreVote(_ hraft.ServerID, to hraft.ServerAddress, arg
 	}
 }
 
-// otherCandidate is another candidate that has this replica's pre-vote.
+// otherCandidate is another candidate to which this replica has granted a pre-vote.
 type otherCandidate struct {
 	id      string
 	granted time.Time
 }
 
-// recordGrantedPreVote records a response of this replica, if it grants a pre-vote.
+// recordGrantedPreVote remembers the candidate if this replica's response r grants a pre-vote.
 func (t *Transport) recordGrantedPreVote(rpc hraft.RPC, r hraft.RPCResponse) {
 	request, _ := rpc.Command.(*hraft.RequestPreVoteRequest)
 	if response, ok := r.Response.(*hraft.RequestPreVoteResponse); ok && response.Granted {
@@ -72,8 +76,8 @@ func (t *Transport) recordGrantedPreVote(rpc hraft.RPC, r hraft.RPCResponse) {
 	}
 }
 
-// earlierCandidateDelay returns how much longer to wait for a rival whose turn comes before place. The rival syncs its term and its
-// vote before it asks for votes, which takes more than a turn on a slow disk.
+// earlierCandidateDelay returns how much longer to wait for another candidate whose turn comes before rank. That candidate syncs
+// its term and vote before asking for votes, which takes more than a turn on a slow disk.
 func (t *Transport) earlierCandidateDelay(rank int) time.Duration {
 	r := t.otherCandidate.Load()
 	if r == nil || t.replica.CampaignRank(r.id) >= rank {

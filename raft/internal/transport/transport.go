@@ -16,13 +16,13 @@ import (
 	"github.com/posthouse/posthouse/raft/internal/stream"
 )
 
-// Replica is the local end of a Transport. It makes every decision that depends on the log, the state or the cluster.
-// Its methods are called concurrently.
+// Replica is the local end of a Transport, and makes every decision that depends on the log, the state or the cluster. The
+// methods are called concurrently.
 type Replica interface {
 	// Dial opens a stream to the replica with the given server ID. It fails if another replica is at that address.
 	Dial(ctx context.Context, to string) (net.Conn, error)
-	// Admit checks an incoming RPC, and may change it. It returns false if it has responded, so that Raft must not see
-	// it.
+	// Admit checks an incoming RPC, and may modify the request. It returns false after responding itself, in which case Raft must
+	// not see the RPC.
 	Admit(rpc hraft.RPC) bool
 	// PrepareAppend may add entries to an outgoing append. After an error the append is not sent.
 	PrepareAppend(args *hraft.AppendEntriesRequest) error
@@ -30,7 +30,7 @@ type Replica interface {
 	CanCampaign() error
 	// Campaigns reports whether the replica still asks for pre-votes for a term.
 	Campaigns(term uint64) bool
-	// CampaignRank returns the position, from 0, of the voter with the given server ID in the order in which they campaign.
+	// CampaignRank returns the position, from 0, of the voter with the given server ID in the campaign order; see prevote.go.
 	CampaignRank(id string) int
 	// Leads reports whether the replica is the leader of follower id in term.
 	Leads(id hraft.ServerID, term uint64) bool
@@ -45,7 +45,7 @@ type Replica interface {
 // Config configures a Transport. All fields are required.
 type Config struct {
 	ID          string             // the local server ID
-	Streams     *stream.Set        // the group's connections, to which Serve adds the accepted ones
+	Streams     *stream.Set        // the group's connections; Serve adds accepted connections
 	LastIndex   func() uint64      // returns the last index of the log
 	AwaitSynced func(index uint64) // waits until the log is synced up to index
 	Logger      *slog.Logger
@@ -59,11 +59,11 @@ type Config struct {
 	LiveTimeout       time.Duration // how long a heartbeat response counts as recent
 }
 
-// Transport carries one group's RPCs on streams from the mux. It must implement RequestPreVote; without that method
-// Raft disables pre-vote and only logs a warning.
+// Transport carries one group's RPCs on streams from the mux. It must implement RequestPreVote; without that method Raft disables
+// pre-vote and only logs a warning.
 //
-// Raft addresses are server IDs, which the dialer resolves. Raft records a vote by the candidate's address, so votes
-// are also tied to server IDs.
+// Raft addresses are server IDs, which Replica.Dial resolves. Raft records a vote by the candidate's address, so votes are also
+// tied to server IDs.
 type Transport struct {
 	cfg     Config
 	replica Replica
@@ -90,7 +90,7 @@ var (
 	_ hraft.WithClose   = (*Transport)(nil)
 )
 
-// pooledStreams is the number of idle connections per follower: one for appends and one for heartbeats.
+// pooledStreams is the number of idle connections per follower, so that appends and heartbeats each have a connection.
 const pooledStreams = 2
 
 // New returns the transport for one instance of Raft. Dials and delayed requests end with ctx.
@@ -118,7 +118,7 @@ func (t *Transport) EncodePeer(_ hraft.ServerID, a hraft.ServerAddress) []byte {
 // DecodePeer is the inverse of EncodePeer.
 func (t *Transport) DecodePeer(b []byte) hraft.ServerAddress { return hraft.ServerAddress(b) }
 
-// AppendEntriesPipeline refuses pipelining, which sends a lagging follower only one append per new entry or commit
+// AppendEntriesPipeline disables pipelining, because a pipeline sends a lagging follower only one append per new entry or commit
 // timeout.
 func (t *Transport) AppendEntriesPipeline(hraft.ServerID, hraft.ServerAddress) (hraft.AppendPipeline, error) {
 	return nil, hraft.ErrPipelineReplicationNotSupported
@@ -149,7 +149,7 @@ func (t *Transport) Serve(accepted net.Conn) {
 		if req, ok := rpc.Command.(*hraft.AppendEntriesRequest); ok && isHeartbeat(req) {
 			own = t.replica.Reach()
 		}
-		// If Admit refuses the RPC, it has already put the response into the channel.
+		// If Admit returns false, the response is already in the channel.
 		if t.replica.Admit(rpc) {
 			t.submit(rpc)
 		}
@@ -167,9 +167,9 @@ func (t *Transport) Serve(accepted net.Conn) {
 // submit passes an RPC to Raft's main goroutine, unless the transport closes first.
 //
 // If that goroutine is writing a leader's entries, submit itself responds to the same leader's heartbeat. A slow sync would
-// otherwise end the leader's lease, which the library cannot extend. Unlike the library's fast path, this changes no state.
-// The response means the same as Raft's: the follower has not voted in a later term, and will not campaign for a heartbeat
-// timeout, because the end of the append counts as a contact.
+// otherwise end the leader's lease, which the library cannot extend. Unlike the library's fast path, this response changes no
+// state. The response makes the same promise as Raft's would: the follower has not voted in a later term, and will not campaign
+// for a heartbeat timeout, because the end of the append counts as contact with the leader.
 func (t *Transport) submit(rpc hraft.RPC) {
 	req, isAppend := rpc.Command.(*hraft.AppendEntriesRequest)
 	for {
@@ -191,8 +191,8 @@ func (t *Transport) submit(rpc hraft.RPC) {
 	}
 }
 
-// call sends a request on an idle or new connection, and waits for the response. The timeout is RPCTimeout, and the
-// allowance for slow disks if the receiver may have to sync.
+// call sends a request on an idle or new connection, and waits for the response. The timeout is Config.RPCTimeout, plus
+// Config.DiskAllowance if the receiver may have to sync.
 func (t *Transport) call(to hraft.ServerAddress, req rpcRequest) (resp rpcResponse, err error) {
 	c, err := t.connect(to)
 	if err != nil {
@@ -231,8 +231,8 @@ func (t *Transport) noteResponse(from hraft.ServerAddress) {
 // forgetAfter is how long a replica may be silent before its idle connections are closed.
 const forgetAfter = 10 * time.Second
 
-// forgetSilentLocked closes the idle connections to replicas that no longer respond. Raft never calls a removed replica
-// again, so no failed call would close them.
+// forgetSilentLocked closes the idle connections to replicas that no longer respond. Raft never calls a removed replica again, so
+// no failed call would close these connections.
 func (t *Transport) forgetSilentLocked(now time.Time) {
 	for replica, at := range t.responded {
 		if now.Sub(at) <= max(forgetAfter, t.cfg.HeartbeatTimeout) {
@@ -246,8 +246,8 @@ func (t *Transport) forgetSilentLocked(now time.Time) {
 	}
 }
 
-// Responds reports whether the replica with the given server ID has responded to any RPC within the heartbeat timeout.
-// Unlike RecentAck it counts votes, so a new leader can use it before its first heartbeat.
+// Responds reports whether the replica with the given server ID has responded to any RPC within the heartbeat timeout. Unlike
+// RecentAck, Responds counts responses to vote requests, so a new leader can call it before the first heartbeat.
 func (t *Transport) Responds(replica string) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -273,7 +273,7 @@ func (t *Transport) connect(to hraft.ServerAddress) (*rpcConn, error) {
 	return newRPCConn(c), nil
 }
 
-// release keeps a connection for the next call. It returns false if there are enough idle ones, or after Close.
+// release keeps a connection for the next call. It returns false if the pool is full, or after Close.
 func (t *Transport) release(to hraft.ServerAddress, c *rpcConn) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -314,8 +314,8 @@ func (t *Transport) TimeoutNow(_ hraft.ServerID, to hraft.ServerAddress, args *h
 	return err
 }
 
-// InstallSnapshot transfers the state to the follower, and then sends the RPC without a body. Like AppendEntries, it
-// holds back an error until the follower responds again.
+// InstallSnapshot transfers the state to the follower, and then sends the RPC without a body. As in AppendEntries, an error is
+// delayed until the follower responds again.
 func (t *Transport) InstallSnapshot(id hraft.ServerID, to hraft.ServerAddress, args *hraft.InstallSnapshotRequest,
 	resp *hraft.InstallSnapshotResponse, _ io.Reader) error {
 	err := t.replica.SendSnapshot(string(id), args, func() error {

@@ -10,7 +10,8 @@ type FS struct {
 	point func(name string)
 }
 
-// New wraps a file system. If point is not nil, it is called at each named crash point, and may block.
+// New wraps a file system. If point is not nil, it is called at each crash point, and may block. A crash point is a named step in
+// package storage at which a test can simulate a crash.
 func New(fs vfs.FS, point func(name string)) FS { return FS{vfs: fs, point: point} }
 
 // IsZero reports whether fs is the zero value.

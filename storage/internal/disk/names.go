@@ -19,7 +19,7 @@ const (
 	Damaged    = "damaged"    // in the log or state directory: a record of fatal corruption
 	Temporary  = ".tmp"       // suffix of incomplete files and directories
 
-	SegmentSuffix = ".seg" // of a segment
+	SegmentSuffix = ".seg" // suffix of a segment file
 	SegmentList   = "list" // extension of a log's list of segments
 	Tail          = "tail" // extension of a log's tail watermark
 )

@@ -12,8 +12,8 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// Overlay returns a file system that starts with the contents of dir in base, and keeps all changes in memory. Only the
-// locks of existing files reach base. dir may be missing.
+// Overlay returns a file system that starts with the contents of dir in base, and keeps all changes in memory. base is never
+// modified, but locking an existing file does lock the file in base. dir may be missing.
 func Overlay(base FS, dir string) (FS, error) {
 	o := &overlay{FS: vfs.NewMem(), base: VFS(base), unchanged: map[string]string{}}
 	if _, err := o.base.Stat(dir); errors.Is(err, fs.ErrNotExist) {
@@ -22,13 +22,14 @@ func Overlay(base FS, dir string) (FS, error) {
 	return FS{vfs: o}, o.add(path.Clean(dir))
 }
 
-// overlay has every name in memory. A file that has not been written is an empty placeholder there.
+// overlay keeps the whole directory tree in an in-memory file system. A file that has not been written is only an empty
+// placeholder in memory, and is read from base.
 type overlay struct {
 	vfs.FS
 	base vfs.FS
 
 	mu        sync.Mutex
-	unchanged map[string]string // the path in base of each placeholder
+	unchanged map[string]string // maps each placeholder to the file's path in base
 }
 
 // add adds the placeholders for a file or a directory tree.
@@ -50,8 +51,8 @@ func (o *overlay) add(name string) error {
 	}
 	children, err := o.base.List(name)
 	for _, child := range children {
-		// A file may vanish if another process is using the directory. That is reported later, when the lock fails.
-		// lost+found belongs to fsck, and may be unreadable.
+		// Ignore a file that has vanished. That can happen if another process is using the directory, which is reported later,
+		// when locking fails. Also ignore errors in lost+found, which belongs to fsck and may be unreadable.
 		if err := o.add(path.Join(name, child)); err != nil && !errors.Is(err, fs.ErrNotExist) && child != "lost+found" {
 			return err
 		}
@@ -69,7 +70,7 @@ func (o *overlay) resolve(name string) (vfs.FS, string) {
 	return o.FS, name
 }
 
-// forget makes the files at or under name ordinary files in memory.
+// forget turns the placeholders at or under name into ordinary in-memory files, which are no longer read from base.
 func (o *overlay) forget(name string) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -77,7 +78,7 @@ func (o *overlay) forget(name string) {
 	maps.DeleteFunc(o.unchanged, func(file, _ string) bool { return file == name || strings.HasPrefix(file, name+"/") })
 }
 
-// load copies a file into memory, unless it is there already.
+// load replaces a placeholder with a copy of the file in base. It does nothing for other files.
 func (o *overlay) load(name string) error {
 	from, original := o.resolve(name)
 	if from == o.FS {
@@ -127,7 +128,7 @@ func (o *overlay) Link(oldname, newname string) error {
 	return o.FS.Link(oldname, newname)
 }
 
-// Rename supports files, and directories that were created in memory.
+// Rename renames a file, or a directory that was created in memory. Directories from base are not supported.
 func (o *overlay) Rename(oldname, newname string) error {
 	if err := o.load(oldname); err != nil {
 		return err

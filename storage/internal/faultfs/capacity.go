@@ -2,18 +2,19 @@ package faultfs
 
 import "github.com/cockroachdb/pebble/v2/vfs"
 
-// capacity limits the free space. It counts the bytes written and removed through this file system after the limit is
-// set. A hard link counts once per name.
+// capacity simulates a disk with limited free space. Only the bytes that are written and removed through this file system after
+// the limit is set are counted. Hard links are not tracked: creating a link takes no space, but removing any name of a file frees
+// the file's whole size.
 type capacity struct {
-	free  int64 // -1: no limit
+	free  int64 // in bytes; -1 if there is no limit
 	total int64
-	max   int64 // if positive, removing files does not raise free above it
+	max   int64 // if positive, removing files does not raise free above max
 }
 
 // SetFree sets the number of free bytes. -1 removes the limit.
 func (fs *FS) SetFree(bytes int64) { fs.setFree(bytes, 0) }
 
-// CapFree is SetFree, except that removing files does not raise the free bytes above that number.
+// CapFree is like SetFree, except that removing files does not raise the free space above bytes.
 func (fs *FS) CapFree(bytes int64) { fs.setFree(bytes, bytes) }
 
 func (fs *FS) setFree(bytes, maxBytes int64) {
@@ -31,7 +32,7 @@ func (fs *FS) Free() int64 {
 	return fs.capacity.free
 }
 
-// allocate takes up to n free bytes and returns how many it got.
+// allocate takes up to n bytes from the free space, and returns the number taken.
 func (fs *FS) allocate(n int) int {
 	fs.mu.Lock()
 	defer fs.mu.Unlock()

@@ -33,7 +33,7 @@ type Controller struct {
 	hangs []func()
 }
 
-// NewController returns a Controller for fs. It is not safe for concurrent use.
+// NewController returns a Controller for fs. The Controller is not safe for concurrent use.
 func NewController(fs *FS, crash func(point string, skip int), clock func(off time.Duration)) *Controller {
 	return &Controller{fs: fs, Crash: crash, Clock: clock}
 }

@@ -37,13 +37,13 @@ func (op Op) String() string { return opNames[op] }
 // Fault describes which operations to affect, and how.
 type Fault struct {
 	Classes []disk.Class // empty matches all classes
-	Except  string       // files whose path contains it do not match
+	Except  string       // if set, paths that contain this string do not match
 	Op      Op
 	Skip    int             // number of matching operations to let through first
 	Times   int             // number of operations to affect after that; 0 for all
 	Err     error           // returned instead of performing the operation
 	Delay   time.Duration   // added to the operation
-	Hang    <-chan struct{} // if not nil, the operation blocks until it is closed
+	Hang    <-chan struct{} // if not nil, the operation blocks until Hang is closed
 }
 
 func (f *Fault) matches(class disk.Class, op Op) bool {
@@ -68,7 +68,7 @@ type active struct {
 // New wraps fs, initially without faults.
 func New(fs vfs.FS) *FS { return &FS{FS: fs, capacity: capacity{free: -1}} }
 
-// Inject adds a fault and returns a function that removes it. Operations that already hang stay blocked until the Hang
+// Inject adds a fault and returns a function that removes the fault. Operations that already hang stay blocked until the Hang
 // channel is closed.
 func (fs *FS) Inject(f Fault) (remove func()) {
 	a := &active{Fault: f}
