@@ -29,44 +29,44 @@ import (
 
 // Config configures a Router. Node and Clients are required. Run closes all listeners.
 type Config struct {
-	Node    string // this node's name in the network, and its container-id
-	Cluster string // nodes of other clusters are refused
+	Node    string // this node's name in the network, and its AMQP container-id
+	Cluster string // the cluster's name; nodes of other clusters are refused
 	Version string // sent to clients in the open frame
 
 	Clients net.Listener // accepts clients
 	Nodes   net.Listener // accepts other routers and edges; nil for a standalone node
 	Peers   []Peer       // the other members of the cluster; see Router.SetPeers
-	// Connectors are the addresses of further routers, through which all routers behind them are reached.
+	// Connectors are the addresses of further routers to connect to. The routers behind them are reached through these
+	// connections.
 	Connectors []Connector
 	// Edge, if set, makes this an edge router. An edge has no Peers, Connectors or Store.
 	Edge *Edge
-	// MoreClients and MoreNodes are additional listeners like Clients and Nodes. Edges are listeners only for edge
-	// routers.
+	// MoreClients and MoreNodes are additional listeners like Clients and Nodes. The listeners in Edges accept only edge routers.
 	MoreClients, Edges []net.Listener
 	MoreNodes          []Listener
 
 	// SecureClients accepts clients that start TLS before AMQP. It must return *tls.Conn, and may be nil.
 	SecureClients net.Listener
-	// ClientAddresses holds the host:port at which clients reach this node, by scheme such as SchemeAMQP. The other
-	// nodes give it to their clients for failover. It may be nil.
+	// ClientAddresses maps a scheme, such as SchemeAMQP, to the host:port at which clients reach this node. The other nodes send
+	// these addresses to their clients for failover. The map may be nil.
 	ClientAddresses map[string]string
-	// WebSocketClients accepts clients over WebSocket, and may be nil. Its TLS connections must have a ConnectionState
+	// WebSocketClients accepts clients over WebSocket, and may be nil. A connection that uses TLS must have a ConnectionState
 	// method like *tls.Conn.
 	WebSocketClients net.Listener
-	// ClientTLS, if set, lets a client of Clients upgrade to TLS with AMQP's TLS protocol header.
+	// ClientTLS, if set, lets a client that connects to Clients upgrade to TLS by sending AMQP's TLS protocol header.
 	ClientTLS *tls.Config
 	// DialNode connects to another router, within PeerIdleTimeout. Default: plain TCP.
 	DialNode func(ctx context.Context, p Peer) (net.Conn, error)
-	// DialBroker connects to the host:port of an external broker or a hub, below any TLS. Default: plain TCP.
+	// DialBroker connects to the host:port of an external broker or a hub. The router adds any TLS on top. Default: plain TCP.
 	DialBroker func(ctx context.Context, address string) (net.Conn, error)
 
-	// SecureTunnel adds TLS to a connection with the named router that other routers relay. dialed is set at the end that
-	// opened it. It must not block. Default: no TLS.
+	// SecureTunnel adds TLS to a tunneled connection, which other routers relay between this router and the named router. dialed
+	// is true at the end that opened the connection. SecureTunnel must not block. Default: no TLS.
 	SecureTunnel func(nc net.Conn, name string, dialed bool) net.Conn
 
-	// Admit is called when a connection has completed its handshake; if it returns false, the router refuses the
-	// connection. The router itself does not bound the connections that are still in their handshake: the listeners
-	// must. nc may wrap the listener's connection, which its NetConn method then returns. Default: admits all.
+	// Admit is called when a connection has completed its handshake. If Admit returns false, the router refuses the connection.
+	// The router does not limit the number of connections that are still in their handshake, so the listeners must do that. nc
+	// may be a wrapper, whose NetConn method returns the listener's connection. Default: admits all.
 	Admit func(nc net.Conn, kind ConnKind) bool
 	// LoginContext derives the context of a client's login; see auth.Guard.LoginContext. Default: returns ctx.
 	LoginContext func(ctx context.Context, nc net.Conn) context.Context
@@ -80,10 +80,10 @@ type Config struct {
 	// CertificateUser returns the user that a client certificate names, given the certificate's verified chains.
 	// If it is nil, SASL EXTERNAL is not offered.
 	CertificateUser func(chains [][]*x509.Certificate) (string, error)
-	// RequireCertificate refuses a client of any listener unless it has presented a certificate of the user who logs
-	// in. It needs CertificateUser, and a Guard that requires logins.
+	// RequireCertificate makes every listener refuse a client that has not presented a certificate for the user who logs in. The
+	// setting needs CertificateUser, and a Guard that requires logins.
 	RequireCertificate bool
-	// RequirePassword refuses a certificate as the only credential. A JWT counts as a password.
+	// RequirePassword refuses a login whose only credential is a certificate. A JWT counts as a password.
 	RequirePassword bool
 
 	MaxFrameSize    uint32        // for clients; default 64 KiB
@@ -99,7 +99,7 @@ type Config struct {
 	Memory          int64         // bytes of payloads in all connections; default 512 MiB
 
 	ConnectionMemory int64 // bytes of clients' connections, sessions, links and transactions; default 1 GiB
-	BufferMemory     int64 // bytes of their frame buffers; default 256 MiB, at least 32 frames
+	BufferMemory     int64 // bytes of clients' frame buffers; default 256 MiB, at least 32 frames
 	AddressMemory    int64 // bytes of the addresses and patterns of the network's non-durable receivers; default 16 MiB
 
 	SubscriberWindow Window // buffer for a client without credit; default 1,000 messages, 16 MiB, 10 s
@@ -107,12 +107,12 @@ type Config struct {
 	// TransactionTimeout is how long a transaction may stay open after its first message or outcome. Default: 5 minutes.
 	TransactionTimeout time.Duration
 
-	// Drain is the period within which clients finish their work and are disconnected, at shutdown and by SetDrained.
-	// Default: all at once.
+	// Drain is the period within which clients finish their work and are disconnected, at shutdown and after SetDrained. Default:
+	// all clients are disconnected at once.
 	Drain time.Duration
 
 	PeerIdleTimeout time.Duration // a router that is silent for this long is down; default 3 s
-	TimeScale       int           // divides the default of PeerIdleTimeout, for tests; zero means 1
+	TimeScale       int           // for tests: divides the default PeerIdleTimeout; zero means 1
 
 	// Testing overrides fixed limits. Product code must leave it zero.
 	Testing TestingOverrides
@@ -129,7 +129,7 @@ const (
 	SchemeSecureWebSocket = clients.SchemeSecureWebSocket
 )
 
-// nodeWindow bounds the copies that wait for another router.
+// nodeWindow bounds the copies of direct messages that are buffered for another router.
 var nodeWindow = Window{Copies: 16384, Bytes: 64 << 20, Timeout: 10 * time.Second}
 
 // ConnKind is the kind of peer at the other end of a connection.
@@ -145,7 +145,7 @@ const (
 // Listener accepts the connections of other routers.
 type Listener struct {
 	net.Listener
-	Cost uint32 // minimum routing cost of these connections; 0 leaves it to the connector
+	Cost uint32 // minimum routing cost of these connections; with 0, the connector's cost applies
 }
 
 // Validate returns an error if c is invalid.
@@ -234,7 +234,7 @@ func (c Config) withDefaults() Config {
 type (
 	// Peer is another member of the cluster.
 	Peer = peering.Peer
-	// Connector is the address of another interior router whose name is not configured.
+	// Connector is the address of another interior router. Unlike for a Peer, the router's name is not configured.
 	Connector = peering.Connector
 	// Window bounds the copies of direct messages that may wait for one receiver.
 	Window = buffer.Window
@@ -248,7 +248,8 @@ type (
 	NodeInfo = peering.NodeInfo
 )
 
-// fitsAnEdge reports whether c, whose Edge is set, has all that an edge needs and nothing of an interior router.
+// fitsAnEdge reports whether c has all the fields that an edge needs, and none that only an interior router may have. c.Edge must
+// be set.
 func (c *Config) fitsAnEdge() bool {
 	isComplete := c.Cluster != "" && len(c.Edge.Uplinks) > 0 && c.Edge.DecodePolicies != nil
 	hasInteriorParts := len(c.Peers)+len(c.Connectors) > 0 || c.Store != nil

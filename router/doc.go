@@ -1,18 +1,18 @@
-// Package router implements an AMQP 1.0 message router. It forwards each published message to the non-durable
-// subscribers of its address, at this router and at the others, and passes it to a [store.Store] if a queue or a durable
-// subscription needs it.
+// Package router implements an AMQP 1.0 message router. A router forwards each published message to the non-durable subscribers
+// of the message's address, both locally and at other routers. If a queue or a durable subscription needs the message, the router
+// also passes it to a [store.Store].
 //
 // This package only runs the listeners, and wires up these components:
 //
-//   - internal/clients: the connections of clients, with their logins, limits and links.
-//   - internal/forward: the path of a message, from a publisher through the address table to its receivers.
+//   - internal/clients: client connections, with their logins, limits and links.
+//   - internal/forward: the path of a message, from a publisher through the address table to the receivers.
 //   - internal/anycast: addresses that give each message to one consumer.
 //   - internal/peering: connections and routing between interior routers.
 //   - internal/edge: an edge router's uplink to an interior router.
-//   - internal/edgeserver: the interior router's end of those uplinks.
+//   - internal/edgeserver: the interior router's end of an uplink.
 //   - internal/wire: the protocol between routers.
-//   - internal/syncutil: the set, signal and retry loop that they share.
+//   - internal/syncutil: the set, signal and retry loop that the components share.
 //
-// A component calls the ones above it only through interfaces that it declares itself. The AMQP encoding and the protocol
-// state machines are in router/amqp and router/endpoint.
+// DESIGN.md shows how the components are layered. A component calls a higher layer only through interfaces that the calling
+// component declares. The AMQP encoding is in router/amqp, and the protocol state machines are in router/endpoint.
 package router

@@ -12,7 +12,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/naming"
 )
 
-// The types of listings, which the router's components define.
+// Types that the inspection methods use. The router's components define them.
 type (
 	// Filter selects connections or links.
 	Filter = clients.Filter
@@ -22,7 +22,7 @@ type (
 	LinkInfo = clients.LinkInfo
 	// LinkPosition is the position of a link in the listing of Router.Links.
 	LinkPosition = clients.LinkPosition
-	// Stall says since when and why a link cannot transfer its messages.
+	// Stall describes why a link cannot transfer messages, and since when.
 	Stall = clients.Stall
 	// AddressUse says that a client's link publishes or subscribes to an address.
 	AddressUse = clients.AddressUse
@@ -62,32 +62,32 @@ func (r *Router) Links(filter Filter, conn uint64, from LinkPosition, limit int)
 // AddressUses iterates over the addresses of this node's client links; see [clients.Server.AddressUses].
 func (r *Router) AddressUses(yield func(AddressUse) bool) { r.clients.AddressUses(yield) }
 
-// Traffic returns the node's traffic, with at most maxAddresses addresses.
+// Traffic returns the node's traffic totals, and the traffic of at most maxAddresses addresses.
 func (r *Router) Traffic(maxAddresses int) Traffic { return r.clients.Traffic(maxAddresses) }
 
-// Usage returns what each user that has connected to this node holds here.
+// Usage returns how much of each resource each user holds at this node, for the users that have connected to the node.
 func (r *Router) Usage() []account.Usage { return r.clients.Usage() }
 
 // Bridges returns the status of the bridges that this router runs.
 func (r *Router) Bridges() []BridgeStatus { return r.bridges.Status() }
 
-// ListedAddress returns the name under which an address appears in listings. All temporary addresses of a node share one.
+// ListedAddress returns the name under which an address appears in listings. All temporary addresses of a node share one name.
 func ListedAddress(address string) string { return naming.ListingName(address) }
 
 // DiscardEntry counts the messages of one user to one address that had no receiver, or that were refused.
 type DiscardEntry = publisher.DiscardEntry
 
-// Unrouted returns what this node remembers of its clients' messages that had no receiver, in no particular order.
+// Unrouted returns the counts of recent messages from this node's clients that had no receiver, in no particular order.
 func (r *Router) Unrouted() []DiscardEntry { return r.fwd.Publishers.Unrouted.Entries() }
 
-// Refused returns what this node remembers of its clients' refused messages, in no particular order.
+// Refused returns the counts of recent messages from this node's clients that were refused, in no particular order.
 func (r *Router) Refused() []DiscardEntry { return r.fwd.Publishers.Refused.Entries() }
 
-// IsShortOfMemory reports whether messages fill so much of the router's memory that it throttles publishers.
+// IsShortOfMemory reports whether messages use so much memory that the router throttles publishers.
 func (r *Router) IsShortOfMemory() bool { return r.fwd.Memory.Level() >= store.PressureLow }
 
-// ReachesPatterns reports whether wildcard subscribers can get the messages of a listed address. They get none of a
-// temporary, balanced or closest one.
+// ReachesPatterns reports whether wildcard subscribers can receive the messages of an address, which is named as by
+// ListedAddress. The result is false for temporary, balanced and closest addresses.
 func (r *Router) ReachesPatterns(address string) bool {
 	return !strings.HasPrefix(address, naming.TemporaryPrefix) && r.fwd.Publishers.HasType(address)
 }

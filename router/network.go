@@ -11,7 +11,7 @@ import (
 // Network lets a waypoint exchange packets with the waypoints of other nodes, and find the node that serves an address.
 type Network struct{ r *Router }
 
-// Network returns the router's Network. It may be used before Run, but nothing is sent until then.
+// Network returns the router's Network. The Network may be used before Run, but sends nothing until Run is called.
 func (r *Router) Network() Network { return Network{r} }
 
 // Node returns the name of this node.
@@ -25,11 +25,11 @@ func (n Network) Receive(f func(from string, packet []byte)) { n.r.inbox.receive
 // not block. OnChange must be called once, before Run.
 func (n Network) OnChange(f func()) { n.r.inbox.onChange = f }
 
-// Send queues a copy of a packet for the waypoint of a node, which may be this one. It returns false if there is no
-// path. Send never blocks and never calls back.
+// Send queues a copy of packet for the waypoint of a node, which may be the local node. It returns false if there is no path to
+// the node. Send never blocks, and never calls the Receive or OnChange function itself.
 //
-// Each Raft group has its own link to the node, and group 0, which grants leases, has priority. math.MaxUint32 stands
-// for no group. Packets to one node in one group arrive in order, but may be lost when the path breaks.
+// Each Raft group has a separate link to the node. Group 0 has priority, because it grants leases. Use math.MaxUint32 for a
+// packet that belongs to no group. Packets with the same node and group arrive in order, but may be lost when the path breaks.
 func (n Network) Send(node string, group uint32, packet []byte) bool {
 	switch {
 	case node == n.Node():
@@ -41,10 +41,10 @@ func (n Network) Send(node string, group uint32, packet []byte) bool {
 	return n.r.peers.SendPacket(n.Node(), node, group, packet)
 }
 
-// Direct reports whether packets reach another interior router without passing through a third one.
+// Direct reports whether packets reach the named interior router without passing through a third router.
 func (n Network) Direct(node string) bool { return n.r.peers.Direct(node) }
 
-// Advertise announces to all nodes that this node serves address in the given term.
+// Advertise announces to all nodes that this node serves address in the given Raft term.
 func (n Network) Advertise(address string, term uint64) { n.r.peers.Advertise(address, term) }
 
 // Withdraw undoes Advertise.
@@ -80,7 +80,8 @@ func (in *inbox) changed() {
 	}
 }
 
-// loopBack queues a packet for run to deliver, because Network.Send must not call back.
+// loopBack queues a packet that the local waypoint has sent to itself. run delivers the packet later, because Network.Send must
+// not call back into the waypoint.
 func (in *inbox) loopBack(packet []byte) {
 	in.mu.Lock()
 	in.looped = append(in.looped, packet)
@@ -88,7 +89,7 @@ func (in *inbox) loopBack(packet []byte) {
 	in.wake.Notify()
 }
 
-// run delivers looped packets as coming from node, until ctx is done.
+// run delivers the packets that loopBack queues, with node as the sender, until ctx is done.
 func (in *inbox) run(ctx context.Context, node string) {
 	for {
 		select {

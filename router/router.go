@@ -96,7 +96,7 @@ func New(cfg Config) (*Router, error) {
 	return r, nil
 }
 
-// newClients returns the server of client connections. The components that it uses must exist.
+// newClients creates the server for client connections. r.fwd, r.peers, r.edges and, at an edge, r.uplink must already be set.
 func (r *Router) newClients(registerer prometheus.Registerer) *clients.Server {
 	cfg := &r.cfg
 	return clients.New(clients.Config{
@@ -121,7 +121,8 @@ func (r *Router) newClients(registerer prometheus.Registerer) *clients.Server {
 	})
 }
 
-// serveEdge lets package peering, which is created first, hand the connection of an edge to package clients.
+// serveEdge passes an edge's connection from package peering to package clients. The indirection is needed because r.peers is
+// created before r.clients.
 func (r *Router) serveEdge(ctx context.Context, nc net.Conn) { r.clients.ServeEdge(ctx, nc) }
 
 // admitRouter passes the connection of another router to Config.Admit.
@@ -147,9 +148,11 @@ func (r *Router) policyChanged() {
 	r.clients.PolicyChanged()
 }
 
-// SetStore replaces Config.Store, for a store that needs the router's Network to be built. It must be called before
-// Run. drain may be nil. Run calls it at shutdown, after the last client has gone and while the other nodes are still
-// reachable, and it should return when the store has flushed its outstanding work.
+// SetStore replaces Config.Store. It exists for a store that cannot be built without the router's Network, and must be called
+// before Run.
+//
+// drain may be nil. Run calls drain at shutdown, after the last client has disconnected and while the other nodes are still
+// reachable. drain should return when the store has flushed its outstanding work.
 func (r *Router) SetStore(s store.Store, drain func()) {
 	r.store = s
 	r.drainStore = drain
@@ -158,13 +161,16 @@ func (r *Router) SetStore(s store.Store, drain func()) {
 	r.clients.SetStore(s)
 }
 
-// SetEdgeState gives an edge its persistent state and loads the policies from it. Call it before Run.
+// SetEdgeState sets an edge's persistent state, and loads the policies from that state. It must be called before Run.
 func (r *Router) SetEdgeState(s EdgeState) error { return r.uplink.SetState(s) }
 
-// Announce publishes an encoded message to an address that begins with "$events.". The message goes to the current
-// receivers at all routers, and to the store if the address has a durable subscription. Announce returns false and sends
-// nothing while the store makes publishes wait. A partitioned router may send the message without storing it, and count
-// it as a gap. Announce takes ownership of payload and does not block. Calls must not be concurrent.
+// Announce publishes an encoded message to an address that begins with "$events.". The message goes to the current receivers at
+// all routers, and to the store if the address has a durable subscription.
+//
+// Announce never blocks: when the store would make a publisher wait, Announce sends nothing and returns false. A partitioned
+// router may send the message without storing it, and then counts the message as a gap for durable subscriptions.
+//
+// Announce takes ownership of payload. Calls must not be concurrent.
 func (r *Router) Announce(address string, payload []byte) (sent bool, err error) {
 	return r.fwd.Publishers.Announce(address, payload)
 }
@@ -172,23 +178,24 @@ func (r *Router) Announce(address string, payload []byte) (sent bool, err error)
 // SetPeers replaces Config.Peers. It may be called at any time, and does not block.
 func (r *Router) SetPeers(peers []Peer) { r.peers.SetPeers(peers) }
 
-// SetQueueAdmin lets clients manage queues through /management. Without it, their requests get an error. It must be called
-// before Run, and not for an edge, which cannot check that a new queue's address has no topic subscribers.
+// SetQueueAdmin lets clients manage queues through /management. Without a QueueAdmin, such requests get an error. SetQueueAdmin
+// must be called before Run. Do not call it for an edge, because an edge cannot check that a new queue's address has no topic
+// subscribers.
 func (r *Router) SetQueueAdmin(queues store.QueueAdmin) { r.clients.SetQueueAdmin(queues) }
 
-// CheckNewQueue returns an error if a queue at the address would make the non-durable subscribers of a topic compete.
-// An edge cannot check that, and returns nil.
+// CheckNewQueue returns an error if the address is a topic with non-durable subscribers, because a queue at the address would
+// make these subscribers compete for messages. An edge cannot check that, and returns nil.
 func (r *Router) CheckNewQueue(address string) *amqp.Error {
 	return r.fwd.Publishers.CheckNewQueue(address)
 }
 
-// SetBridges sets the function that returns the bridges that this router must run. The router calls it a few times per
+// SetBridges sets the function that returns the bridges that this router must run. The router calls assigned a few times per
 // second, from one goroutine. SetBridges must be called before Run.
 func (r *Router) SetBridges(assigned func() []model.Bridge) { r.bridges.SetAssigned(assigned) }
 
-// Dial returns an in-process client connection for a user who has already logged in through another interface. The
-// caller speaks AMQP on it without TLS or SASL, and must close it. The router treats it like any other connection of that
-// user. Dial fails only if ctx ends before the router runs.
+// Dial returns an in-process client connection for a user who has already logged in through another interface. The caller speaks
+// AMQP without TLS or SASL, and must close the connection. The router treats the connection like any other of that user. Dial
+// fails only if ctx ends before the router runs.
 func (r *Router) Dial(ctx context.Context, login *auth.Login) (net.Conn, error) {
 	return r.clients.Dial(ctx, login)
 }

@@ -13,9 +13,13 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// Run serves until ctx is done or a listener fails, and must be called only once. It then shuts down from the outside
-// in: it refuses new clients, lets the existing ones finish their work within Config.Drain, closes them with
-// amqp:connection:forced, drains the store, and disconnects from the other nodes.
+// Run serves until ctx is done or a listener fails, and must be called only once. Run then shuts down in this order:
+//
+//  1. Refuse new clients, and let the connected clients finish their work within Config.Drain. This step is skipped if a listener
+//     has failed.
+//  2. Close the client connections with amqp:connection:forced.
+//  3. Drain the store.
+//  4. Disconnect from the other nodes.
 func (r *Router) Run(ctx context.Context) error {
 	external, stopExternal := context.WithCancel(context.WithoutCancel(ctx))
 	defer stopExternal()
@@ -74,7 +78,7 @@ func (r *Router) Run(ctx context.Context) error {
 	}
 	stopExternal()
 	outer.Wait()
-	r.clients.CloseAll() // including edges, whose publishes must not reach a closed store
+	r.clients.CloseAll() // This also closes the edges' connections, whose publishes must not reach a closed store.
 	if r.drainStore != nil {
 		r.drainStore()
 	}
@@ -93,7 +97,8 @@ func (r *Router) Run(ctx context.Context) error {
 	}
 }
 
-// accept serves each connection of a listener on its own goroutine. It returns when ctx is done and all have ended.
+// accept serves each connection of a listener on a separate goroutine. It stops accepting when ctx is done, or with an error if
+// the listener has been closed. In both cases, accept returns only after all of the listener's connections have ended.
 func accept(ctx context.Context, l net.Listener, serve func(context.Context, net.Conn)) error {
 	stop := context.AfterFunc(ctx, func() { l.Close() })
 	defer stop()
@@ -141,9 +146,9 @@ func webSocketScheme(nc net.Conn) string {
 	return SchemeWebSocket
 }
 
-// SetDrained makes the router move its clients and edges to other nodes as at shutdown and refuse new ones, or accept them
-// again. A drained router keeps its connections to the interior routers. SetDrained may be called at any time, and
-// does not block.
+// SetDrained drains the router, or ends the drain. A drained router moves its clients and edges to other nodes, as at shutdown,
+// and refuses new clients and edges. Connections to interior routers stay open. SetDrained may be called at any time, and does
+// not block.
 func (r *Router) SetDrained(drained bool) { r.clients.SetDrained(drained) }
 
 // Drained returns the last value given to SetDrained, and the number of open connections of clients and edges.

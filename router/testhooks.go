@@ -17,12 +17,12 @@ type TestingOverrides struct {
 	ActiveTicks   int64         // default subscriber.ActiveTicks
 	NearTimeout   time.Duration // default anycast.NearTimeout
 	FlushTimeout  time.Duration // default multicast.FlushTimeout
-	OutageTimeout time.Duration // see clients.Config; default 30 s
+	OutageTimeout time.Duration // see clients.Config.OutageTimeout; default 30 s
 }
 
 // TestingParts holds the components of a router.
 type TestingParts struct {
-	Config     *Config // with its defaults; only DialNode of an edge may be changed, before Run
+	Config     *Config // The configuration with defaults applied. A test may change only DialNode, only at an edge, and only before Run.
 	Clients    *clients.Server
 	Forwarder  *forward.Forwarder
 	Peers      *peering.Peers

@@ -10,8 +10,8 @@ func (r *Router) Edges() (all []string) {
 	return all
 }
 
-// DuplicateEdges returns the edges that several interior routers claim, with those routers. A failover causes that for
-// a few seconds. If it lasts, two edges have the same name.
+// DuplicateEdges returns the edges that appear to be connected to several interior routers, each with the names of these routers.
+// That is normal for a few seconds during a failover. If it persists, two edges have the same name.
 func (r *Router) DuplicateEdges() map[string][]string { return r.fwd.Table.DuplicateEdges() }
 
 // Receivers returns the routers whose clients receive from an address, and the number of local receivers.
@@ -22,12 +22,12 @@ func (r *Router) Receivers(address string) (nodes []string, open int) {
 // Nodes returns all interior routers of the network, including this one, sorted by name.
 func (r *Router) Nodes() []NodeInfo { return r.peers.Nodes(r.Connected()) }
 
-// Path returns the routers that a message passes from one router to another, both included, and the cost. It returns nil
-// if no path is known.
+// Path returns the routers through which a message travels between two routers, including both ends, and the path's cost. It
+// returns nil if no path is known.
 func (r *Router) Path(from, to string) (path []string, cost uint64) { return r.peers.Path(from, to) }
 
-// PartitionedSince returns since when this edge has been disconnected or its interior router has had no quorum. It returns the zero
-// time if neither is the case, or if the router is not an edge.
+// PartitionedSince returns the time since which this edge has been disconnected, or connected to an interior router without a
+// quorum. It returns the zero time if neither is the case, or if the router is not an edge.
 func (r *Router) PartitionedSince() time.Time {
 	if r.uplink == nil {
 		return time.Time{}
@@ -35,8 +35,8 @@ func (r *Router) PartitionedSince() time.Time {
 	return r.uplink.PartitionedSince()
 }
 
-// EdgePolicies returns the cluster's policies as this edge last received them. It returns nil if there are none, or if the router
-// is not an edge.
+// EdgePolicies returns the policies that this edge last received from the cluster. It returns nil if there are none, or if the
+// router is not an edge.
 func (r *Router) EdgePolicies() Policies {
 	if r.uplink == nil {
 		return nil
@@ -53,7 +53,7 @@ func (r *Router) Parent() string {
 	return r.uplink.Parent()
 }
 
-// Connected returns the other known interior routers by name, and whether each can be reached now.
+// Connected maps the name of every other known interior router to whether that router is currently reachable.
 func (r *Router) Connected() map[string]bool {
 	up := r.peers.Connected()
 	if r.uplink != nil {

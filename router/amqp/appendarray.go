@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-// appendArray appends the constructor that all items share, followed by their data.
+// appendArray appends an array: the constructor that all items share, followed by the data of each item.
 func appendArray(b []byte, a Array) []byte {
 	b, at := beginCompound(b, fcArray8)
 	if len(a.Items) == 0 {
@@ -191,7 +191,7 @@ func appendCompoundData(b []byte, v any) []byte {
 		return append(b[:at], 0, 0, 0, 4, 0, 0, 0, 0)
 	case formats[code].width == 1:
 		var header [8]byte
-		binary.BigEndian.PutUint32(header[:], uint32(b[at+1])+3) // the count grows from 1 byte to 4
+		binary.BigEndian.PutUint32(header[:], uint32(b[at+1])+3) // The size includes the count, which grows from 1 byte to 4.
 		binary.BigEndian.PutUint32(header[4:], uint32(b[at+2]))
 		return slices.Replace(b, at, at+3, header[:]...)
 	}

@@ -89,8 +89,8 @@ func appendSymbolMap(b []byte, m map[Symbol]any) []byte {
 	return endCompound(b, at, 2*len(m), fcMap32)
 }
 
-// appendSymbols appends v as an array even if it has one element, because some peers reject the single symbol that 1.3
-// allows.
+// appendSymbols appends v as an array even if v has only one element. Section 1.3 allows a single symbol in place of the array,
+// but some peers reject that.
 func appendSymbols(b []byte, v []Symbol) []byte {
 	b, at := beginCompound(b, fcArray8)
 	code := byte(fcSymbol8)
@@ -121,7 +121,8 @@ func beginCompound(b []byte, code8 byte) (_ []byte, at int) {
 	return b, len(b)
 }
 
-// endCompound fills in the header that beginCompound reserved, moving the items if they need the 32-bit header.
+// endCompound fills in the header that beginCompound reserved. If the size or the count does not fit in 8 bits, endCompound moves
+// the items to make room for the 32-bit header.
 func endCompound(b []byte, at, count int, code32 byte) []byte {
 	size := len(b) - at
 	if size+1 <= math.MaxUint8 && count <= math.MaxUint8 {

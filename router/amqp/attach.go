@@ -14,8 +14,8 @@ type Attach struct {
 	Target *Target
 	// Coordinator is the target of a link to a transaction coordinator.
 	Coordinator *Coordinator
-	// OtherSource and OtherTarget hold a terminus of an unknown type, so that the application can refuse just the link.
-	// The corresponding typed fields are then nil.
+	// OtherSource and OtherTarget hold a terminus of an unknown type. Such a terminus is not a decoding error, so that the
+	// application can refuse the link without closing the connection. The corresponding typed fields are then nil.
 	OtherSource *Described
 	OtherTarget *Described
 
@@ -159,7 +159,7 @@ func (a *Attach) decodeTarget(f *fields) {
 	}
 }
 
-// described rewinds to start and decodes the described value there generically.
+// described rewinds the input to start, and decodes the value there as a generic Described.
 func (r *reader) described(start []byte) *Described {
 	if r.err != nil {
 		return nil

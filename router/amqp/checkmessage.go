@@ -2,22 +2,23 @@ package amqp
 
 import "fmt"
 
-// maxCheckDepth limits nesting in forwarded messages. CheckMessage allows more than MaxDepth because it allocates
-// nothing, but many client libraries decode recursively.
+// maxCheckDepth limits nesting in forwarded messages. The limit can be higher than MaxDepth because CheckMessage allocates
+// nothing. A limit is still needed because many client libraries decode recursively.
 const maxCheckDepth = 128
 
 const reasonNoConstructor = "empty array without an element constructor"
 
 var reasonTooDeep = fmt.Sprintf("nested deeper than %d", maxCheckDepth)
 
-// CheckMessage returns a [*DecodeError] if payload is not a well-formed message (3.2). It checks the order and types of
-// the sections and the structure of every value. Many client libraries close their connection on a message that they
-// cannot decode, so without this check one publisher could disconnect every subscriber. It also refuses annotation
-// keys that a client could read as starting with [ReservedPrefix], unless an [Edit] can remove them.
+// CheckMessage returns a [*DecodeError] if payload is not a well-formed message (3.2). It checks the order and types of the
+// sections and the structure of every value. Many client libraries close the connection when they cannot decode a message, so
+// without this check one publisher could disconnect every subscriber.
 //
-// It tolerates errors that leave the structure intact, such as invalid UTF-8 or a symbol in place of a string. If
-// complete is false, payload is only the start of a message and truncation is not an error. CheckMessage does not
-// allocate for a valid message.
+// CheckMessage also refuses an annotation key that a client could read as starting with [ReservedPrefix], unless an [Edit] can
+// remove the key. Errors that leave the structure intact are tolerated, such as invalid UTF-8 or a symbol in place of a string.
+//
+// If complete is false, payload is only the start of a message, and truncation is not an error. CheckMessage does not allocate
+// for a valid message.
 func CheckMessage(payload []byte, complete bool) error {
 	r := reader{b: payload}
 	r.checkSections()
@@ -74,7 +75,8 @@ func (r *reader) checkSection(x Section, body BodyKind) {
 	}
 }
 
-// enter makes the items of a compound value the input. It returns the outer input, which leave restores.
+// enter switches the reader's input to the items of a compound value. It returns the rest of the outer input, which leave
+// restores.
 func (r *reader) enter(items []byte) (rest []byte) {
 	if r.err != nil {
 		return nil
@@ -161,7 +163,7 @@ func (r *reader) checkTextKeys(n int) {
 	}
 }
 
-// check consumes one value and validates its structure recursively. depth is its nesting level.
+// check consumes one value, and recursively validates the structure. depth is the value's nesting level.
 func (r *reader) check(depth int) {
 	c := r.code()
 	if r.err != nil || !r.checkDepth(depth) {
@@ -218,7 +220,8 @@ func (r *reader) checkItemsOf(code byte, n uint32, depth int) {
 
 func (r *reader) checkArray(n uint32, depth int) {
 	if n == 0 && len(r.b) == 0 {
-		// A client that expects the constructor (1.2) would take the next byte for it, and misread all that follows.
+		// The array lacks the element constructor that 1.2 requires. A client would read the next byte as the constructor, and
+		// misread everything that follows.
 		r.fail(ErrCondDecodeError, reasonNoConstructor)
 		return
 	}

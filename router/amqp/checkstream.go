@@ -5,19 +5,21 @@ import (
 	"math"
 )
 
-// A StreamChecker applies the rules of [CheckMessage] to a message that arrives in parts, without retaining them.
+// A StreamChecker applies the rules of [CheckMessage] to a message that arrives in parts, without buffering the message.
 //
-// The first part holds every section before the body, and those are checked at once. The body and the footer are read
-// as tokens: a section's descriptor, or a value's format code with its size and count. Only an incomplete token is
-// buffered, and a stack of open values replaces recursion. So time is linear in the input, and memory is constant.
+// The first part holds every section before the body, and these sections are checked at once. The body and the footer are read as
+// a sequence of tokens. A token is either a section's descriptor, or a value's format code with its size and count. Only an
+// incomplete token is buffered, and a stack of open values replaces recursion, so time is linear in the input and memory is
+// constant. For example, a data section of 100 MiB is a token of 3 bytes (the descriptor), a token of 5 bytes (the format code
+// and the size), and 100 MiB that are skipped.
 //
-// Following only the sizes of the sections would not do. Some clients read a list by its count and ignore its size, so
-// they would take surplus bytes inside the body for further sections.
+// Checking only the sizes of the sections would not be enough. Some clients read a list by its count and ignore its size, so they
+// would parse surplus bytes inside the body as further sections.
 type StreamChecker struct {
 	r      reader      // holds the error and the number of zero-width elements
 	offset int64       // bytes consumed since the start of the body, including token
 	token  []byte      // the bytes of the current token that have arrived
-	skip   int64       // bytes of scalar data to pass before the next token
+	skip   int64       // bytes of scalar data to skip before the next token
 	open   []openValue // outermost first; empty between sections
 	body   BodyKind
 	footer bool // the footer has begun
@@ -25,19 +27,19 @@ type StreamChecker struct {
 
 // An openValue is a compound or described value whose items have not all been read.
 type openValue struct {
-	end       int64  // the offset that its items must not pass
-	sized     bool   // the items must also reach end
-	remaining uint32 // items that have not begun
+	end       int64  // the offset beyond which the items must not extend
+	sized     bool   // the value has a size prefix, so the items must stop exactly at end
+	remaining uint32 // number of items that have not begun
 	depth     int    // the nesting level of the items
 	array     bool
-	element   byte // the format code of an array's items; fcDescribed until it has been read
+	element   byte // The format code of an array's items, or fcDescribed until the code has been read.
 }
 
 // maxDescriptorName exceeds the length of every section's symbolic descriptor.
 const maxDescriptorName = 64
 
-// NewStreamChecker checks the first part of a message, which must include the start of the body. Its error, like those
-// of the methods, is a [*DecodeError].
+// NewStreamChecker checks the first part of a message, which must include the start of the body, and returns a checker for the
+// remaining parts. Errors from NewStreamChecker and Check are of type [*DecodeError].
 func NewStreamChecker(first []byte) (*StreamChecker, error) {
 	var s Sections
 	complete, err := s.ScanHead(first)
@@ -60,7 +62,7 @@ func NewStreamChecker(first []byte) (*StreamChecker, error) {
 	return c, nil
 }
 
-// Check checks the next part of the message. last reports that the message ends with it.
+// Check checks the next part of the message. last must be true for the final part.
 func (c *StreamChecker) Check(part []byte, last bool) error {
 	for c.r.err == nil {
 		skipped := min(c.skip, int64(len(part)))
@@ -91,8 +93,8 @@ func (c *StreamChecker) Check(part []byte, last bool) error {
 	return err
 }
 
-// step processes the token and returns 0. If the token is too short, step returns the length that it needs instead.
-// The methods that it calls do the same.
+// step processes c.token and returns 0. If the token is incomplete, step instead returns the total length that the token needs.
+// The methods section, constructor and item follow the same convention.
 func (c *StreamChecker) step() (need int) {
 	if len(c.open) == 0 {
 		return c.section()
@@ -196,7 +198,9 @@ func (c *StreamChecker) item(parent *openValue) (need int) {
 	switch {
 	case parent.depth == 0:
 		c.r.b = c.token
-		c.r.sectionType(SectionFooter, c.body) // the section matters only if it is no body
+		// The value belongs to the body or to the footer. sectionType uses SectionFooter only if c.body is BodyNone, as it is in
+		// the footer.
+		c.r.sectionType(SectionFooter, c.body)
 	case textKey && resemblesReservedKey(header[width:]):
 		c.r.reservedKey()
 	case footerKey:
@@ -207,7 +211,8 @@ func (c *StreamChecker) item(parent *openValue) (need int) {
 	return 0
 }
 
-// begin skips or opens a value. header holds the bytes after its format code that have been consumed.
+// begin skips the data of a scalar value, or pushes a compound or described value onto c.open. header holds the bytes after the
+// format code that have already been consumed.
 func (c *StreamChecker) begin(parent *openValue, code byte, header []byte) {
 	f := formats[code]
 	switch {

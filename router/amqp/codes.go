@@ -98,7 +98,7 @@ const (
 	fcArray32    = 0xf0
 )
 
-// codeOf returns the numeric descriptor for a symbolic one, or codeUnknown. It does not allocate.
+// codeOf returns the numeric descriptor for a symbolic descriptor, or codeUnknown. It does not allocate.
 func codeOf(name []byte) uint64 { return cmp.Or(codesByName[string(name)], codeUnknown) }
 
 var codesByName = map[string]uint64{

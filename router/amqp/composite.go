@@ -40,8 +40,8 @@ func (f *fields) done(r *reader) {
 	r.adopt(&f.reader)
 }
 
-// has advances to the next field and reports whether it is present and not null. If so, the caller must consume its
-// value.
+// has advances to the next field, and reports whether the field is present and not null. If so, the caller must consume the
+// field's value.
 func (f *fields) has(field string) bool {
 	f.field = field
 	if f.remaining == 0 || f.err != nil {

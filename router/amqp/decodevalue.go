@@ -6,8 +6,8 @@ import (
 	"math"
 )
 
-// DecodeValue decodes the first value in b and returns the remaining bytes. v does not alias b. See the package comment
-// for its possible types.
+// DecodeValue decodes the first value in b and returns the remaining bytes. v does not alias b. The package comment lists the
+// possible types of v.
 func DecodeValue(b []byte) (v any, rest []byte, err error) {
 	r := reader{b: b}
 	v = r.value(0)
@@ -157,8 +157,8 @@ func (r *reader) compoundValue(code byte, items []byte, n uint32, depth int) any
 	return v
 }
 
-// initialCap returns the capacity to preallocate for count items. Even a plausible count is untrusted: nested lists
-// that each claim all remaining bytes would multiply the allocation.
+// initialCap returns the capacity to preallocate for count items. Even a count that fits the input cannot be trusted, because
+// nested lists that each claim all remaining bytes would multiply the allocation.
 func initialCap(count int) int { return min(count, 32) }
 
 func (r *reader) listValue(n uint32, depth int) []any {
@@ -190,15 +190,16 @@ func (r *reader) mapValue(n uint32, depth int) Map {
 		}
 		m = append(m, MapEntry{Key: k, Value: v})
 	}
-	// Checking a map inside a key would encode the same bytes again at every level.
+	// Do not check a map that is itself part of a key. hasDuplicateKey encodes each key, so the same bytes would be encoded again
+	// at every level of nesting.
 	if r.err == nil && !inKey && m.hasDuplicateKey() {
 		r.fail(ErrCondDecodeError, "duplicate map key")
 	}
 	return m
 }
 
-// hasDuplicateKey reports whether two keys are equal (1.2.26). Equal values can have different encodings, so it
-// compares canonical encodings. It uses a hash set because the peer controls the number of entries.
+// hasDuplicateKey reports whether two keys are equal (1.2.26). It compares canonical encodings, because equal values can arrive
+// in different encodings. A hash set avoids quadratic time, because the peer controls the number of entries.
 func (m Map) hasDuplicateKey() bool {
 	if len(m) < 2 {
 		return false
@@ -251,7 +252,8 @@ func (r *reader) checkElements(code byte, n uint32) bool {
 		return false
 	}
 	if f.width > 0 {
-		// For variable-width and compound elements, width is the size prefix and so a lower bound.
+		// For variable-width and compound elements, width is the length of the size prefix, and so a lower bound on an element's
+		// length.
 		if uint64(n)*uint64(f.width) > uint64(len(r.b)) {
 			r.fail(ErrCondDecodeError, "item count exceeds the available bytes")
 			return false

@@ -15,18 +15,19 @@ const (
 	AnnotationDeliveryDelay Symbol = "x-opt-delivery-delay"
 )
 
-// Delay is the delivery delay that a message asks for. The zero value is none. At most one field is set.
+// Delay is the delivery delay that a message asks for. The zero value means no delay. At most one field is set.
 type Delay struct {
 	Until  int64 // Unix milliseconds
 	Millis int64
 }
 
-// Remaining returns the milliseconds that a message has to wait if it arrives at now, in Unix milliseconds.
+// Remaining returns how many milliseconds a message has to wait. now is the message's arrival time, in Unix milliseconds.
 func (d Delay) Remaining(now int64) int64 { return max(d.Until-now, d.Millis) }
 
-// Delay returns the message's delivery delay. If the message has both annotations, the time counts.
+// Delay returns the message's delivery delay. If the message has both annotations, AnnotationDeliveryTime takes precedence.
 //
-// A repeated annotation is an error. An Edit could not remove it, as making a dead letter requires.
+// An annotation that occurs twice is an error, because an Edit cannot remove a duplicate key, and the annotation must be removed
+// when the message becomes a dead letter.
 func (s *Sections) Delay() (Delay, error) {
 	if !s.Has(SectionMessageAnnotations) {
 		return Delay{}, nil
@@ -56,11 +57,12 @@ func (s *Sections) Delay() (Delay, error) {
 	return d, nil
 }
 
-// MaxRetryDelay is the longest [Modified.RetryDelay]. Its milliseconds fit into 32 bits.
+// MaxRetryDelay is the longest [Modified.RetryDelay]. The value in milliseconds fits in 32 bits.
 const MaxRetryDelay = 49 * 24 * time.Hour
 
-// RetryDelay returns the milliseconds after now, in Unix milliseconds, at which the consumer wants the message again. It asks
-// with the annotations that delay a message. The result is 0 if it has not asked, and otherwise at least 1.
+// RetryDelay returns how many milliseconds the consumer wants the redelivery to be delayed. now is the current time in Unix
+// milliseconds. A consumer asks for a delay by putting AnnotationDeliveryTime or AnnotationDeliveryDelay in the outcome. The
+// result is 0 if neither is present, and otherwise at least 1. An invalid value, or a delay above MaxRetryDelay, is an error.
 func (s Modified) RetryDelay(now int64) (uint32, error) {
 	key := AnnotationDeliveryTime
 	if s.MessageAnnotations[key] == nil {
@@ -102,7 +104,8 @@ func delayMillis(key Symbol, v Raw) (int64, error) {
 	if v.IsNull() || (ok && n >= 0) {
 		return n, nil
 	}
-	// Decoding a large value only to quote its start would cost many times its size.
+	// The error quotes only the start of the value. Do not decode a large value for that, because decoding can take many times
+	// the encoded size in memory.
 	const maxQuoted = 256
 	var value any = typeName(v[0])
 	if len(v) <= maxQuoted {

@@ -1,35 +1,35 @@
-// Package amqp encodes and decodes AMQP 1.0: the type system (part 1 of the OASIS specification), frames and
-// performatives (part 2), messages, termini and delivery states (part 3), the transaction types (part 4), and SASL
-// frames (part 5). Section numbers in this package, such as 2.7.3, refer to the specification.
+// Package amqp encodes and decodes AMQP 1.0: the type system (part 1 of the OASIS specification), frames and performatives (part
+// 2), messages, termini and delivery states (part 3), the transaction types (part 4), and SASL frames (part 5). Section numbers
+// in this package, such as 2.7.3, refer to the specification.
 //
-// The package validates single frames and messages: mandatory fields, field types and defaults. Protocol state, such as
-// whether a frame is allowed now, belongs to package endpoint. There is no global state, so functions are safe for
-// concurrent use on distinct values.
+// The package validates single frames and messages: mandatory fields, field types and defaults. Protocol state, such as whether a
+// frame is allowed at this point, belongs to package endpoint. There is no global state, so functions are safe for concurrent use
+// on distinct values.
 //
 // # Decoding
 //
-// Decoders accept every encoding of every type and are safe for untrusted input. They do not panic, do not allocate
-// based on a claimed length, and reject nesting beyond [MaxDepth]. Their errors are of type [*DecodeError], which names
-// the type and field and carries the condition to send to the peer.
+// Decoders accept every encoding of every type and are safe for untrusted input. They do not panic, do not allocate based on a
+// claimed length, and reject nesting beyond [MaxDepth]. A decoding error is a [*DecodeError], which names the type and field and
+// carries the condition to send to the peer.
 //
-// Decoding a value, and any walk of the result, costs time and memory linear in its encoded size: decoded values share
-// no parts, and one input may have only 1,024 array items that take no bytes.
+// Decoding a value, and any traversal of the result, takes time and memory linear in the encoded size. That holds because decoded
+// values share no parts, and because one input may have at most 1,024 array items that are encoded in zero bytes.
 //
-// Decoders are lenient where clients differ. A composite may have fewer or more fields than specified, an unknown
-// described type is preserved as [Described], a single symbol or a list can stand for an array of symbols, and the keys
-// of a fields map may be strings.
+// Decoders are lenient where clients differ. A composite may have fewer or more fields than specified, an unknown described type
+// is preserved as [Described], a single symbol or a list can stand for an array of symbols, and the keys of a fields map may be
+// strings.
 //
-// An absent field decodes to its default. A field whose absence has a meaning of its own is an [Optional].
+// An absent field decodes to its default. If absence means something different from every value, the field is an [Optional].
 //
-// Decoded values do not alias the input, except on the hot path: the payload and delivery-tag of a [Transfer], the body
-// of a [Frame], and the slices returned by [Sections], [MapReader] and [Raw]. Transfer, Flow and Disposition decode
-// into the caller's struct without allocating, unless they carry maps or errors.
+// Decoded values do not alias the input, except on the hot path: the payload and delivery-tag of a [Transfer], the body of a
+// [Frame], and the slices returned by [Sections], [MapReader] and [Raw]. Transfer, Flow and Disposition decode into the caller's
+// struct without allocating, unless they carry maps or errors.
 //
 // # Encoding
 //
-// Encoders append to a slice and return the extended slice. They choose the shortest encoding and omit trailing null
-// fields. Invalid UTF-8 in strings and non-ASCII characters in symbols are replaced. Encoding a Go type that is not in
-// the table below is a programming error and panics.
+// Encoders append to a slice and return the extended slice. They choose the shortest encoding and omit trailing null fields.
+// Invalid UTF-8 in strings and non-ASCII characters in symbols are replaced. Encoding a Go type that is not in the table below is
+// a programming error and panics.
 //
 // # Values
 //
@@ -54,6 +54,6 @@
 //
 // # Messages
 //
-// A message can be forwarded without decoding it. [Sections] locates its sections, and [Edit] writes a new header and
+// A message can be forwarded without being decoded. [Sections] locates the message's sections, and [Edit] writes a new header and
 // annotations in front of the unchanged remainder. [Message] is the fully decoded form, for tools and tests.
 package amqp

@@ -1,7 +1,7 @@
 package amqp
 
-// An Edit describes changes to the header and annotations of a forwarded message. It cannot change the bare message,
-// which is immutable (3.2). The zero value changes nothing.
+// An Edit describes changes to the header and annotations of a forwarded message. An Edit cannot change the bare message (the
+// properties, application properties and body), which is immutable (3.2). The zero value changes nothing.
 type Edit struct {
 	// Header, if not nil, replaces the header section.
 	Header *Header
@@ -12,8 +12,8 @@ type Edit struct {
 	MessageAnnotations      []Change
 }
 
-// A Change sets or removes one annotation. Other entries keep their encoding and order. If several changes have the
-// same key, the last one wins.
+// A Change sets or removes one annotation. Other entries keep their encoding and order. If several changes have the same key, the
+// last change wins.
 type Change struct {
 	Key   Symbol
 	Value Raw // the encoded value; nil removes the entry
@@ -25,9 +25,9 @@ func Set(key Symbol, value any) Change { return Change{Key: key, Value: AppendVa
 // Remove returns a Change that removes key.
 func Remove(key Symbol) Change { return Change{Key: key} }
 
-// AppendHead appends the edited header, delivery annotations and message annotations of s to b. The result followed by
-// s.Tail() is the edited message. On error it returns b unchanged. For up to 32 changes per section it allocates only
-// to grow b.
+// AppendHead appends the edited header, delivery annotations and message annotations of s to b. The result followed by s.Tail()
+// is the edited message. On error, b is returned unchanged. With up to 32 changes per section, AppendHead allocates only to grow
+// b.
 func (e *Edit) AppendHead(b []byte, s *Sections) ([]byte, error) {
 	start := len(b)
 	if e.Header != nil {
@@ -45,8 +45,8 @@ func (e *Edit) AppendHead(b []byte, s *Sections) ([]byte, error) {
 	return b, nil
 }
 
-// appendChanged appends an annotations section with changes applied. It omits the section if the changes leave it
-// empty.
+// appendChanged appends the annotations section x with changes applied. If drop is set, the existing entries are discarded first.
+// A section that the changes leave empty is omitted.
 func appendChanged(b []byte, s *Sections, x Section, drop bool, changes []Change) ([]byte, error) {
 	if len(changes) == 0 {
 		if drop {
@@ -117,7 +117,8 @@ func changeOf(changes []Change, last map[string]int, key Raw) (int, bool) {
 	return lastChange(changes, last, k)
 }
 
-// lastChange returns the index of the last change for key. last, if not nil, is an index of changes by key.
+// lastChange returns the index of the last change for key. last, if not nil, maps each key to that index, and replaces the linear
+// search.
 func lastChange[K string | []byte](changes []Change, last map[string]int, key K) (int, bool) {
 	if last != nil {
 		i, ok := last[string(key)]

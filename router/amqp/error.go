@@ -27,7 +27,8 @@ func Errorf(condition Symbol, format string, args ...any) *Error {
 	return &Error{Condition: condition, Description: fmt.Sprintf(format, args...)}
 }
 
-// DecodeError describes malformed input. Every decoding error from this package is a *DecodeError.
+// DecodeError describes malformed input. Every error about an invalid encoding is a *DecodeError. [DecodeControl] and
+// [Sections.Delay] return other errors for well-formed values that they cannot use.
 type DecodeError struct {
 	// Condition is the condition to send to the peer: ErrCondDecodeError for a violation of the type system,
 	// ErrCondInvalidField for a field that is missing, mistyped or out of range, and ErrCondFramingError for a
@@ -70,7 +71,8 @@ func (f *fields) error(field string) *Error {
 	e := new(Error)
 	g := f.composite(f.typ, CodeError)
 	g.typ = "error"
-	// The condition is mandatory, but Spring rejects messages without one. Closing its connection would stop the consumer.
+	// The condition is mandatory, but Spring omits it when rejecting a message. Tolerate that, because a decoding error would
+	// close the connection and stop the consumer.
 	e.Condition = ErrCondInternalError
 	readsCondition := g.must
 	if f.typ == "rejected" {

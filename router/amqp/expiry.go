@@ -3,11 +3,11 @@ package amqp
 // earliestExpiryTime is the date on which AMQP 1.0 was published, 2011-10-07, in Unix milliseconds.
 const earliestExpiryTime = 1_317_945_600_000
 
-// ExpiryTime returns the message's absolute-expiry-time (AMQP 3.2.4) in Unix milliseconds. It returns 0 if the message has
-// none, or if its properties are malformed.
+// ExpiryTime returns the message's absolute-expiry-time (AMQP 3.2.4) in Unix milliseconds. It returns 0 if the message has no
+// expiry time, or if the properties are malformed.
 //
-// It also returns 0 for a time before AMQP 1.0 existed, because the sender cannot have meant such a time. For example,
-// oslo.messaging takes the value from a monotonic clock, and sends a correct ttl beside it.
+// The result is also 0 for a time before AMQP 1.0 existed, because the sender cannot have meant such a time. For example,
+// oslo.messaging takes the value from a monotonic clock, and also sends a correct ttl.
 func (s *Sections) ExpiryTime() int64 {
 	value, err := s.Property(PropertyAbsoluteExpiryTime)
 	if err != nil || value == nil {

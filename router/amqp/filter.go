@@ -4,10 +4,10 @@ package amqp
 // when decoding.
 type FilterSet []Filter
 
-// Filter is a named filter. Its descriptor determines its meaning; clients choose the name freely.
+// Filter is a named filter. The descriptor determines the filter's meaning, and clients choose the name freely.
 //
-// A value that is not described violates 3.5.8. It is decoded with a nil Descriptor, so that the application can refuse
-// just the link.
+// A filter value without a descriptor violates 3.5.8. Such a value is decoded with a nil Descriptor, so that the application can
+// refuse the link without closing the connection.
 type Filter struct {
 	Name Symbol
 	Described

@@ -2,22 +2,22 @@ package amqp
 
 import "time"
 
-// A decoded value can be many times larger than its encoding: an empty list takes one byte on the wire and about 40 in
-// memory. Code that retains values from a peer should therefore account for their footprint, an estimate of the memory
-// that their variable-size fields use. It is accurate to about a third.
+// A decoded value can be many times larger than its encoding: an empty list takes one byte on the wire and about 40 in memory.
+// Code that retains values from a peer should therefore account for the footprint, which is an estimate of the memory that a
+// value's variable-size fields use. The estimate is accurate to within about a third.
 
-// Footprint estimates the bytes of memory used by o's variable-size fields, which can far exceed its encoded size.
+// Footprint estimates the bytes of memory used by o's variable-size fields, which can far exceed the encoded size.
 func (o *Open) Footprint() int64 {
 	return int64(len(o.ContainerID)+len(o.Hostname)) + symbolsFootprint(o.OutgoingLocales) + symbolsFootprint(o.IncomingLocales) +
 		symbolsFootprint(o.OfferedCapabilities) + symbolsFootprint(o.DesiredCapabilities) + fieldsFootprint(o.Properties)
 }
 
-// Footprint estimates the bytes of memory used by x's variable-size fields, which can far exceed its encoded size.
+// Footprint estimates the bytes of memory used by x's variable-size fields, which can far exceed the encoded size.
 func (x *Begin) Footprint() int64 {
 	return symbolsFootprint(x.OfferedCapabilities) + symbolsFootprint(x.DesiredCapabilities) + fieldsFootprint(x.Properties)
 }
 
-// Footprint estimates the bytes of memory used by a's variable-size fields, which can far exceed its encoded size.
+// Footprint estimates the bytes of memory used by a's variable-size fields, which can far exceed the encoded size.
 func (a *Attach) Footprint() int64 {
 	n := int64(len(a.Name)) + fieldsFootprint(a.Properties)
 	n += symbolsFootprint(a.OfferedCapabilities) + symbolsFootprint(a.DesiredCapabilities)

@@ -2,8 +2,8 @@ package amqp
 
 import "fmt"
 
-// formats maps each format code to its type name and width. The width is that of the data for fixed-width formats, and
-// that of the size prefix otherwise. Undefined codes have an empty name.
+// formats maps each format code to a type name and a width in bytes. For a fixed-width format, width is the length of the data.
+// For other formats, width is the length of the size prefix. Undefined codes have an empty name.
 var formats = [256]struct {
 	name  string
 	width int

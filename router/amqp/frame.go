@@ -41,9 +41,9 @@ func FrameSize(b []byte, maxSize uint32) (size int, err error) {
 	return int(n), nil
 }
 
-// NextFrame splits the first frame off b and returns it with the remaining bytes. ok is false if b does not yet hold a
-// complete frame. It returns a framing error as soon as the header is seen to be malformed or the size exceeds maxSize.
-// The caller must check the frame type.
+// NextFrame returns the first frame in b, and the remaining bytes. ok is false if b does not yet hold a complete frame. A
+// malformed header, or a size above maxSize, causes a framing error even before the frame is complete. The caller must check the
+// frame type.
 func NextFrame(b []byte, maxSize uint32) (f Frame, rest []byte, ok bool, err error) {
 	size, err := FrameSize(b, maxSize)
 	if err != nil || size == 0 || size > len(b) {
@@ -62,8 +62,8 @@ func BeginFrame(b []byte, typ uint8, channel uint16) []byte {
 	return append(b, 0, 0, 0, 0, FrameHeaderSize/4, typ, byte(channel>>8), byte(channel))
 }
 
-// EndFrame fills in the size of the frame that starts at b[start]. The size covers the rest of b plus extra bytes of
-// payload that the caller writes separately.
+// EndFrame fills in the size of the frame that starts at b[start]. The size covers the rest of b, plus extra, which is the number
+// of payload bytes that the caller writes separately.
 func EndFrame(b []byte, start, extra int) []byte {
 	binary.BigEndian.PutUint32(b[start:], uint32(len(b)-start+extra))
 	return b
@@ -76,8 +76,9 @@ func AppendFrame(b []byte, channel uint16, p Performative) []byte {
 	return EndFrame(p.Append(BeginFrame(b, FrameAMQP, channel)), start, 0)
 }
 
-// AppendTransferFrame appends the header and performative of a transfer frame. The caller must write payload bytes of
-// payload after it. It allocates only to grow b. Clearing t.More never makes the result longer.
+// AppendTransferFrame appends the header and performative of a transfer frame. payload is the length of the payload, which the
+// caller must write after the result. AppendTransferFrame allocates only to grow b. Clearing t.More never makes the result
+// longer.
 func AppendTransferFrame(b []byte, channel uint16, t *Transfer, payload int) []byte {
 	start := len(b)
 	return EndFrame(t.Append(BeginFrame(b, FrameAMQP, channel)), start, payload)

@@ -31,8 +31,8 @@ func (s *Sections) Properties() (Properties, error) {
 	return p, nil
 }
 
-// Property returns one encoded field of the properties section without checking its type, or nil if it is absent or
-// null. It does not allocate.
+// Property returns one encoded field of the properties section, or nil if the field is absent or null. It does not check the
+// field's type, and does not allocate.
 func (s *Sections) Property(field PropertyField) (Raw, error) {
 	if !s.Has(SectionProperties) || field < 0 || field >= numProperties {
 		return nil, nil
@@ -54,7 +54,7 @@ func (s *Sections) Property(field PropertyField) (Raw, error) {
 	return v, nil
 }
 
-// To returns the to property as a slice of the payload, or nil if it is absent or null. It does not allocate.
+// To returns the "to" property as a slice of the payload, or nil if the property is absent or null. It does not allocate.
 func (s *Sections) To() ([]byte, error) {
 	v, err := s.Property(PropertyTo)
 	if v == nil || err != nil {

@@ -31,7 +31,7 @@ func (m *MapReader) Next() bool {
 	return e.err == nil
 }
 
-// Remaining returns the number of entries that Next has not read yet, and their encoded size in bytes.
+// Remaining returns the number and the encoded size in bytes of the entries that Next has not read yet.
 func (m *MapReader) Remaining() (entries, size int) {
 	return m.entries.remaining / 2, len(m.entries.b)
 }

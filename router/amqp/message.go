@@ -1,9 +1,8 @@
 package amqp
 
-// Message is a fully decoded message (3.2), for tools and tests. To forward a message without decoding it, use
-// [Sections].
+// Message is a fully decoded message (3.2), for tools and tests. To forward a message without decoding, use [Sections].
 //
-// A nil field omits its section. The body is Data if that is not nil, otherwise Sequences if that is not nil, otherwise
+// The section of a nil field is omitted. The body is Data if that is not nil, otherwise Sequences if that is not nil, otherwise
 // an amqp-value section that holds Value.
 type Message struct {
 	Header                *Header
@@ -85,7 +84,7 @@ func DecodeMessage(payload []byte) (*Message, error) {
 	if r.err != nil {
 		return nil, r.err
 	}
-	// Decoding checks neither the types of keys nor unknown fields.
+	// The decoding above does not check the types of keys, or the contents of unknown fields.
 	if err := CheckMessage(payload, true); err != nil {
 		return nil, err
 	}

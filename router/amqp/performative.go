@@ -16,8 +16,8 @@ type SASLBody interface {
 	decode(f *fields)
 }
 
-// PerformativeCode returns the descriptor at the start of a frame body without decoding the rest, so that the caller
-// can decode into a struct of its own. A code outside CodeOpen to CodeClose is not a performative.
+// PerformativeCode returns the descriptor at the start of a frame body without decoding the rest, so that the caller can choose a
+// struct to decode into. A code outside CodeOpen to CodeClose is not a performative.
 func PerformativeCode(body []byte) (uint64, error) {
 	r := reader{b: body, typ: "performative"}
 	code := r.descriptor()

@@ -20,13 +20,15 @@ const (
 	numProperties
 )
 
-// AnnotationAppID is a message annotation with the name of the publishing application. A group-id that equals this string
-// does not put the message into a message group. Broker rules set the annotation because RabbitMQ converts the app_id of
-// AMQP 0-9-1 to a group-id, which they cannot remove from the immutable bare message (3.2).
+// AnnotationAppID is a message annotation that holds the name of the publishing application. If a message's group-id equals this
+// name, the message does not belong to a message group.
+//
+// The annotation is needed because RabbitMQ converts the app_id of AMQP 0-9-1 to a group-id. A broker rule cannot remove that
+// group-id, because the bare message is immutable (3.2), so the rule sets the annotation instead.
 const AnnotationAppID Symbol = "x-opt-app-id"
 
-// Properties is the decoded properties section of a message (3.2.4). An absent string decodes as ""; use
-// [Sections.Property] to distinguish the two.
+// Properties is the decoded properties section of a message (3.2.4). An absent string decodes as ""; use [Sections.Property] to
+// distinguish an absent string from an empty string.
 type Properties struct {
 	MessageID          any // nil, uint64, UUID, []byte or string
 	UserID             []byte
@@ -75,8 +77,9 @@ func (p *Properties) Append(b []byte) []byte {
 	return w.end()
 }
 
-// AppendPropertiesWith appends the properties section of s to b, with one field replaced by value; nil clears it. The
-// other fields keep their encoding. The result belongs to a new message, because a bare message is immutable (3.2).
+// AppendPropertiesWith appends the properties section of s to b, with the given field replaced by value. A nil value clears the
+// field. The other fields keep their encoding. Use the result only to build a new message, because a bare message is immutable
+// (3.2).
 func (s *Sections) AppendPropertiesWith(b []byte, field PropertyField, value Raw) ([]byte, error) {
 	out, at := beginCompound(appendDescriptor(b, CodeProperties), fcList8)
 	for f := range numProperties {

@@ -5,15 +5,14 @@ import (
 	"math"
 )
 
-// Raw is one encoded value, usually a slice of a message payload. A nil Raw stands for an absent value and behaves like
-// null. The typed accessors do not allocate for a valid value, and return ok == false if it is malformed or of another
-// type.
+// Raw is one encoded value, usually a slice of a message payload. A nil Raw stands for an absent value and behaves like null. The
+// typed accessors do not allocate for a valid value, and return ok == false if the value is malformed or of another type.
 type Raw []byte
 
 // IsNull reports whether the value is absent or null.
 func (r Raw) IsNull() bool { return len(r) == 0 || r[0] == fcNull }
 
-// Value decodes the value, or returns nil if it is absent. The result does not alias r.
+// Value decodes the value, or returns nil if the value is absent. The result does not alias r.
 func (r Raw) Value() (any, error) {
 	if len(r) == 0 {
 		return nil, nil
@@ -25,7 +24,7 @@ func (r Raw) Value() (any, error) {
 // Text returns the contents of a string or symbol, as a slice of r.
 func (r Raw) Text() (b []byte, ok bool) {
 	if len(r) == 0 {
-		return nil, false // an absent field is common, and the reader would allocate an error for it
+		return nil, false // Absent fields are common, so avoid the error that the reader would allocate.
 	}
 	d := reader{b: r}
 	switch d.code() {
@@ -39,8 +38,8 @@ func (r Raw) Text() (b []byte, ok bool) {
 	return b, d.err == nil
 }
 
-// UncheckedText returns the contents and the encoded size of the string or symbol that r begins with, or size 0 if there
-// is none. Unlike Text it takes constant time, because it does not validate the characters.
+// UncheckedText returns the contents and the encoded size of the string or symbol at the start of r. size is 0 if r starts with
+// anything else. Unlike Text, UncheckedText does not validate the characters, and so takes constant time.
 func (r Raw) UncheckedText() (b []byte, size int) {
 	var start, length uint64
 	switch {

@@ -5,8 +5,8 @@ import (
 	"fmt"
 )
 
-// reader consumes encoded values from the front of a slice. Its error is sticky: after the first failure every method
-// returns zero values, so a decoder checks only once, at the end.
+// reader consumes encoded values from the front of a slice. The error is sticky: after the first failure every method returns
+// zero values, so a decoder needs to check err only once, at the end.
 type reader struct {
 	b          []byte
 	err        *DecodeError
@@ -14,11 +14,11 @@ type reader struct {
 	zeroWidth  int    // zero-width array elements seen so far
 	incomplete bool   // err was caused by the end of the outermost input
 	inKey      bool   // the input is part of a map key
-	entered    int    // nesting level of enter calls
+	entered    int    // number of enter calls without a matching leave
 }
 
-// maxZeroWidth limits the total number of zero-width array elements (null, true, uint0 and so on) in one input. Ten
-// bytes could otherwise claim four billion of them.
+// maxZeroWidth limits the total number of array elements in one input whose encoding takes no bytes (null, true, uint0 and so
+// on). Without a limit, an array of ten bytes could claim four billion such elements.
 const maxZeroWidth = 1024
 
 func (r *reader) fail(condition Symbol, reason string) {
@@ -58,7 +58,7 @@ func (r *reader) wrongType(want string) {
 
 func (r *reader) invalid(reason string) { r.fail(ErrCondInvalidField, reason) }
 
-// adopt takes over the error and counters of a reader for a nested value.
+// adopt copies the error and the zeroWidth count from sub, which has read a value nested in r's input.
 func (r *reader) adopt(sub *reader) {
 	r.zeroWidth = sub.zeroWidth
 	if sub.err != nil && r.err == nil {
@@ -78,7 +78,8 @@ func (r *reader) take(n int) []byte {
 	return v
 }
 
-// code returns the format code of the next value without consuming it. On error it returns 0, which equals fcDescribed.
+// code returns the format code of the next value without consuming the code. On error the result is 0, which is also the code
+// fcDescribed.
 func (r *reader) code() byte {
 	if len(r.b) == 0 {
 		if r.err == nil {
@@ -100,14 +101,14 @@ func (r *reader) fixed(n int) []byte {
 	return v
 }
 
-// variable consumes a format code and a variable-width value, and returns its data. width is that of the size prefix, 1
-// or 4.
+// variable consumes a format code and a variable-width value, and returns the value's data. width is the length of the size
+// prefix, 1 or 4.
 func (r *reader) variable(width int) []byte {
 	r.b = r.b[1:]
 	return r.sized(width)
 }
 
-// sized consumes a size prefix and that many bytes, and returns those bytes.
+// sized consumes a size prefix of width bytes and the data that follows, and returns the data.
 func (r *reader) sized(width int) []byte {
 	if len(r.b) < width {
 		r.truncated()
@@ -126,8 +127,8 @@ func (r *reader) sized(width int) []byte {
 	return rest[:size:size]
 }
 
-// compound consumes a list, map or array whose format code has been consumed. It returns the encoded items, which for
-// an array include the constructor, and their unverified count.
+// compound consumes a list, map or array whose format code has been consumed. It returns the encoded items, which for an array
+// include the constructor, and the item count, which has not been validated.
 func (r *reader) compound(width int) (items []byte, count uint32) {
 	data := r.sized(width)
 	if r.err != nil {
@@ -143,7 +144,7 @@ func (r *reader) compound(width int) (items []byte, count uint32) {
 	return data[4:], binary.BigEndian.Uint32(data)
 }
 
-// list consumes a list and returns its encoded items and their count.
+// list consumes a list, and returns the encoded items and the item count.
 func (r *reader) list() (items []byte, count int) {
 	switch c := r.code(); c {
 	case fcList0:
@@ -157,7 +158,8 @@ func (r *reader) list() (items []byte, count int) {
 	return nil, 0
 }
 
-// checkItems rejects a count that cannot match items, given that each item takes at least one byte.
+// checkItems fails if items cannot hold n items, given that each item takes at least one byte, or if n is 0 and items is not
+// empty. Otherwise it returns items and n.
 func (r *reader) checkItems(items []byte, n uint32) ([]byte, int) {
 	if uint64(n) > uint64(len(items)) {
 		r.fail(ErrCondDecodeError, "item count exceeds the available bytes")

@@ -5,10 +5,11 @@ import (
 	"strings"
 )
 
-// ReservedPrefix starts the keys of the annotations that only the server may add, such as gaps and dead-letter details.
+// ReservedPrefix is the key prefix of the annotations that only the server may add, such as gap reports and dead-letter details.
 const ReservedPrefix = "x-opt-posthouse-"
 
-// WithoutReserved returns a subscriber's outcome without the reserved annotations that it would add to the message (3.4.5).
+// WithoutReserved removes the annotations with ReservedPrefix from a subscriber's modified outcome, which would otherwise add
+// them to the message (3.4.5). It returns other states unchanged, and does not modify the argument.
 func WithoutReserved(state DeliveryState) DeliveryState {
 	m, ok := state.(Modified)
 	if !ok || len(m.MessageAnnotations) == 0 {
@@ -19,7 +20,8 @@ func WithoutReserved(state DeliveryState) DeliveryState {
 	return m
 }
 
-// resemblesReservedKey reports whether a client could read key as a reserved one. Some ASCII decoders ignore the high bit.
+// resemblesReservedKey reports whether a client could read key as starting with ReservedPrefix. The comparison ignores the high
+// bit of each byte, as some ASCII decoders do.
 func resemblesReservedKey(key []byte) bool {
 	if len(key) < len(ReservedPrefix) {
 		return false
@@ -32,8 +34,9 @@ func resemblesReservedKey(key []byte) bool {
 	return true
 }
 
-// checkAnnotationKeyType fails unless code is that of text or of a fixed-width type. The specification allows only
-// symbols and ulongs (3.2.10). Some clients convert the other types to text, which could then be a reserved key.
+// checkAnnotationKeyType fails unless code is the format code of a string, a symbol or a fixed-width type. The specification
+// allows only symbols and ulongs as keys (3.2.10). The remaining types are refused because some clients convert such a key to
+// text, which could then start with ReservedPrefix.
 func (r *reader) checkAnnotationKeyType(code byte) {
 	fixedWidth := code != fcDescribed && code < fcBinary8
 	if !fixedWidth && typeOf[code] != typeText {
@@ -41,7 +44,8 @@ func (r *reader) checkAnnotationKeyType(code byte) {
 	}
 }
 
-// checkAnnotationKey consumes a key in section x. It fails if the key is reserved and an [Edit] cannot remove it.
+// checkAnnotationKey consumes an annotation key in section x. It fails for a reserved key that an [Edit] cannot remove, because
+// the key is in the footer or is not valid text.
 func (r *reader) checkAnnotationKey(x Section) {
 	code := r.code()
 	r.checkAnnotationKeyType(code)

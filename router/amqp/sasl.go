@@ -79,7 +79,7 @@ func DecodeSASL(body []byte) (SASLBody, error) {
 // Append implements [SASLBody].
 func (x *SASLMechanisms) Append(b []byte) []byte {
 	w := begin(b, CodeSASLMechanisms)
-	w.field() // mandatory, so encode even an empty array
+	w.field() // the field is mandatory, so encode even an empty array
 	w.b = appendSymbols(w.b, x.Mechanisms)
 	return w.end()
 }

@@ -96,7 +96,7 @@ func (r *reader) timestamp() int64 {
 	return 0
 }
 
-// binary returns a slice of the input. It is nil only on error.
+// binary returns the bytes of a binary, as a slice of the input. The result is nil only on error.
 func (r *reader) binary() []byte {
 	switch r.code() {
 	case fcBinary8:

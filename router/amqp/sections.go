@@ -29,8 +29,8 @@ type Span struct {
 	Start, End int
 }
 
-// Sections is an index of the sections in an encoded message. It retains the payload, and its methods return slices of
-// it. A Sections can be reused by scanning again, and scanning a valid message does not allocate.
+// Sections is an index of the sections in an encoded message. It retains the payload, and the methods return slices of the
+// payload. A Sections can be reused by scanning again, and scanning a valid message does not allocate.
 //
 // The zero value has no sections.
 type Sections struct {
@@ -51,16 +51,16 @@ func (x Section) String() string {
 	return sectionNames[x]
 }
 
-// Scan indexes a complete message and checks the types and order of its sections, but not their contents; see
-// [CheckMessage] for that. An empty payload has no sections, and neither has s after an error.
+// Scan indexes a complete message and checks the types and order of the sections. Use [CheckMessage] to check the contents too.
+// If payload is empty, or after an error, s has no sections.
 func (s *Sections) Scan(payload []byte) error {
 	_, err := s.scan(payload, true)
 	return err
 }
 
-// ScanHead is like Scan for the start of an incomplete message. It returns true once it has indexed all sections before
-// the body, and false if it needs more bytes. It does not index the body or footer. For a message without a body it
-// never returns true; call Scan when the message is complete.
+// ScanHead is like Scan, but for the start of an incomplete message. It returns true once all sections before the body are
+// indexed, and false if more bytes are needed. The body and the footer are not indexed. For a message without a body, the result
+// can stay false, so call Scan when the message is complete.
 func (s *Sections) ScanHead(payload []byte) (bool, error) { return s.scan(payload, false) }
 
 func (s *Sections) scan(payload []byte, full bool) (complete bool, err error) {
@@ -130,7 +130,7 @@ func (r *reader) sectionKind() (Section, BodyKind) {
 
 func (r *reader) outOfOrder() { r.fail(ErrCondDecodeError, "section is duplicated or out of order") }
 
-// sectionContent checks the type of a section's value and skips it.
+// sectionContent checks the type of a section's value, and skips the value.
 func (r *reader) sectionContent(x Section, body BodyKind) {
 	if r.sectionType(x, body); r.err == nil {
 		r.skip(0)
@@ -160,7 +160,7 @@ func (r *reader) sectionType(x Section, body BodyKind) {
 // Span returns the position of a section, including its descriptor.
 func (s *Sections) Span(x Section) Span { return s.spans[x] }
 
-// Bytes returns a section, including its descriptor, as a slice of the payload. It is empty if the section is absent.
+// Bytes returns a section, including the descriptor, as a slice of the payload. The slice is empty if the section is absent.
 func (s *Sections) Bytes(x Section) []byte {
 	p := s.spans[x]
 	return s.payload[p.Start:p.End:p.End]
@@ -175,8 +175,8 @@ func (s *Sections) BodyKind() BodyKind { return s.body }
 // Payload returns the slice that was scanned.
 func (s *Sections) Payload() []byte { return s.payload }
 
-// Tail returns the part of the payload after the message annotations: the bare message and the footer. An [Edit] never
-// changes it.
+// Tail returns the part of the payload after the message annotations: the bare message and the footer. An [Edit] never changes
+// this part.
 func (s *Sections) Tail() []byte {
 	return s.payload[max(s.spans[SectionHeader].End, s.spans[SectionDeliveryAnnotations].End, s.spans[SectionMessageAnnotations].End):]
 }

@@ -1,19 +1,21 @@
 package amqp
 
-// MaxSectionStart is the number of bytes that [ScanSectionStart] needs at most. It allows for a symbolic descriptor.
+// MaxSectionStart is the maximum number of bytes that [ScanSectionStart] needs, which is enough for a symbolic descriptor.
 const MaxSectionStart = 64
 
-// SectionStart describes a section (3.2) from its first bytes, for a reader that does not hold the whole message.
+// SectionStart describes a section (3.2) as far as the first bytes show, for a caller that does not hold the whole message.
 type SectionStart struct {
 	Section Section
-	// Structured is true for a body other than bytes or a string. The lengths are then zero.
+	// Structured is true for a body section whose value is neither a binary nor a string. Prefix and Content are then zero.
 	Structured bool
-	// Prefix is the length of the descriptor, the format code and the size. Content is the length of the remainder.
+	// Prefix is the combined length in bytes of the descriptor, the format code and the size. Content is the length of the rest
+	// of the section.
 	Prefix  int
 	Content int64
 }
 
-// ScanSectionStart describes the section that b starts with. b must have MaxSectionStart bytes, or end with the message.
+// ScanSectionStart describes the section at the start of b. b must have at least MaxSectionStart bytes, or extend to the end of
+// the message.
 func ScanSectionStart(b []byte) (SectionStart, error) {
 	r := reader{b: b, typ: "message"}
 	section, body := r.sectionKind()

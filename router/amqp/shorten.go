@@ -5,9 +5,11 @@ import (
 	"strings"
 )
 
-// A diagnostic that is too long loses its end, never its start. The start of a stack trace says what has failed.
+// The functions in this file shorten a diagnostic by cutting off the end, because the start of a stack trace says what has
+// failed.
 
-// ShortenText returns at most the first limit bytes of text, as valid UTF-8. A shortened result does not keep text in memory.
+// ShortenText returns text unchanged if it has at most limit bytes. Otherwise the result is the first limit bytes without any
+// invalid UTF-8, such as a character that was cut in half. A shortened result is a copy, so that text can be garbage collected.
 func ShortenText(text string, limit int) string {
 	if len(text) <= limit {
 		return text
@@ -15,11 +17,12 @@ func ShortenText(text string, limit int) string {
 	return strings.Clone(strings.ToValidUTF8(text[:limit], ""))
 }
 
-// ShortStateBytes is the limit for ShortenState when memory is short. It has room for the first lines of an error.
+// ShortStateBytes is the limit to pass to ShortenState under memory pressure. The limit leaves room for the first lines of an
+// error.
 const ShortStateBytes = 512
 
-// ShortenState returns s if its [StateFootprint] is within limit, which is in bytes. Otherwise it returns the
-// same outcome with fewer details, and with up to half of limit for the start of its error text. It does not change s.
+// ShortenState returns s if the [StateFootprint] of s is at most limit bytes. Otherwise it returns the same outcome with fewer
+// details, keeping up to limit/2 bytes from the start of the error text. s is not modified.
 func ShortenState(s DeliveryState, limit int) DeliveryState {
 	if StateFootprint(s) <= int64(limit) {
 		return s
@@ -39,7 +42,8 @@ func ShortenState(s DeliveryState, limit int) DeliveryState {
 	return s
 }
 
-// shorten cuts the AnnotationDeliveryError. If that is not enough, it keeps only the annotations that the server itself reads.
+// shorten truncates the AnnotationDeliveryError. If the outcome still exceeds limit, shorten keeps only the annotations that the
+// server itself reads.
 func (s Modified) shorten(limit int) Modified {
 	all := maps.Clone(s.MessageAnnotations)
 	essential := map[Symbol]any{}
@@ -63,5 +67,5 @@ func (s Modified) shorten(limit int) Modified {
 	return s
 }
 
-// maxScalarFootprint is the footprint of a timestamp, which is the largest valid value of a delay.
+// maxScalarFootprint is the footprint of a timestamp, which is the largest type that a delay annotation may have.
 const maxScalarFootprint = 24

@@ -30,8 +30,8 @@ type Modified struct {
 	MessageAnnotations map[Symbol]any
 }
 
-// AnnotationDeliveryError is a string among the annotations of a [Modified] outcome, which says why the delivery has
-// failed. The latest one becomes the error of the message's dead letter.
+// AnnotationDeliveryError is the annotation of a [Modified] outcome in which a consumer says, as a string, why the delivery has
+// failed. If the message becomes a dead letter, the most recent value is recorded as the error.
 const AnnotationDeliveryError Symbol = "x-opt-delivery-error"
 
 // Declared is the outcome of a declare message (4.5.5).

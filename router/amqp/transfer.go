@@ -2,10 +2,11 @@ package amqp
 
 import "encoding/binary"
 
-// Transfer is the performative that carries a message or part of one (2.7.5). The payload follows it in the frame and
-// is not part of the struct: Decode returns it, and an encoder writes it after the performative.
+// Transfer is the performative that carries a message or part of a message (2.7.5). The payload follows the performative in the
+// frame, and is not part of the struct: Decode returns the payload separately, and a sender writes the payload after the result
+// of Append.
 //
-// A Transfer decodes without allocating unless its state carries an error or annotations.
+// A Transfer decodes without allocating unless State carries an error or annotations.
 type Transfer struct {
 	Handle        uint32
 	DeliveryID    Optional[uint32]
@@ -56,8 +57,8 @@ func (t *Transfer) Decode(body []byte) (payload []byte, err error) {
 	return t.decodeAny(body)
 }
 
-// decodeCommon is a shortcut for the transfer that starts most deliveries: a short list of handle, delivery-id,
-// delivery-tag and message-format, optionally followed by settled and more. It returns false for any other input.
+// decodeCommon is a fast path for the transfer that starts most deliveries: a short list of handle, delivery-id, delivery-tag and
+// message-format, optionally followed by the flags settled and more. It returns false for any other input.
 func (t *Transfer) decodeCommon(body []byte) (payload []byte, ok bool) {
 	const sizeEnd = 5 // offset after the descriptor, the list's format code and its size
 	if len(body) <= sizeEnd || [4]byte(body) != [4]byte{fcDescribed, fcSmallUlong, byte(CodeTransfer), fcList8} {

@@ -34,8 +34,8 @@ type (
 	Decimal128 [16]byte
 )
 
-// Described is a value with a descriptor, which is a uint64 or a Symbol. Other descriptor types are reserved, but
-// preserved. With a nil Descriptor it encodes as the plain Value.
+// Described is a value with a descriptor, which is a uint64 or a Symbol. The specification reserves other descriptor types, but
+// this package preserves them. A Described with a nil Descriptor encodes as the plain Value.
 type Described struct {
 	Descriptor any
 	Value      any
@@ -81,15 +81,16 @@ func (m Map) Get(key string) (any, bool) {
 // Array is an AMQP array. All items must have the same type.
 type Array struct {
 	Items []any
-	// Descriptors describe every item, outermost first. The items themselves are not [Described]: a descriptor can be
-	// an array too, so repeating it for each item would make a walk of the value exponential in its encoded size.
+	// Descriptors apply to every item, outermost first. The items themselves are not wrapped in [Described]. A descriptor can be
+	// an array too, so repeating the descriptor for each item would make a traversal of the value exponential in the encoded
+	// size.
 	Descriptors []any
-	// Constructor is the encoded element constructor of an empty array, including its descriptors. It is ignored if
-	// there are items.
+	// Constructor is the encoded element constructor of an empty array, including any descriptors. The field is ignored if there
+	// are items.
 	Constructor []byte
 }
 
-// Optional holds a field whose absence differs from all of its values. The zero value is absent.
+// Optional holds a field for which absence means something different from every value. The zero value is absent.
 type Optional[T any] struct {
 	Value T
 	Set   bool

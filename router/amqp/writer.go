@@ -6,7 +6,7 @@ type writer struct {
 	b     []byte
 	at    int // offset of the first field
 	count int
-	nulls int // deferred null fields
+	nulls int // number of deferred null fields
 }
 
 // begin appends the descriptor and list header of a composite.

@@ -1,17 +1,17 @@
 package endpoint
 
-// A Batch defers waking connection writers, so that many operations result in one large write instead of many small
-// ones. A method that takes a *Batch updates the state immediately; only the wake-up waits for Flush. With a nil *Batch
-// the writer is woken at once.
+// A Batch defers waking connection writers, so that many operations result in one large write instead of many small writes. A
+// method that takes a *Batch updates the state immediately; only the wake-up waits for Flush. With a nil *Batch the writer is
+// woken at once.
 //
-// The zero value is ready to use. A Batch is not safe for concurrent use. In a Handler method, use [Conn.Batch] of the
-// calling connection, which the engine flushes. Any other Batch must be flushed promptly, because its connections may
-// write nothing until then.
+// The zero value is ready to use. A Batch is not safe for concurrent use. In a Handler method, use [Conn.Batch] of the calling
+// connection, which the engine flushes. Any other Batch must be flushed promptly, because the connections in the Batch may write
+// nothing until then.
 type Batch struct {
 	conns []*Conn
 }
 
-// Flush wakes the writers of all connections in the batch and empties it. It does not block.
+// Flush wakes the writers of all connections in the batch and empties the batch. It does not block.
 func (b *Batch) Flush() {
 	for i, c := range b.conns {
 		c.mu.Lock()
@@ -29,7 +29,7 @@ func (c *Conn) Batch() *Batch { return &c.batch }
 // signalWriterLocked wakes the writer, immediately if b is nil and otherwise when b is flushed.
 func (c *Conn) signalWriterLocked(b *Batch) {
 	switch {
-	case !c.writer.parked: // the writer checks for work again before it parks
+	case !c.writer.parked: // the writer checks for work again before parking
 	case b == nil:
 		c.writer.wakeLocked()
 	case !c.writer.wakeDeferred:

@@ -7,47 +7,48 @@ import (
 	"github.com/posthouse/posthouse/router/common/account"
 )
 
-// A Budget is a memory limit shared by many connections. It counts received payloads that are not yet released, a fixed
-// amount per unsettled delivery, and anything that the application charges to it.
+// A Budget is a memory limit shared by many connections. It counts received payloads that are not yet released, a fixed amount
+// per unsettled delivery, and anything that the application adds with Charge.
 //
-// Each user has a Budget of its own (see [Budget.For]). They all draw on the same memory, but its last tenth is closed to
-// a user who holds more than half.
+// Each user has a separate Budget (see [Budget.For]). All these Budgets draw on the same memory, but a user who holds more than
+// half of the limit may not use the last tenth. With a limit of 100 MiB, the Budget of a user who holds 60 MiB is exhausted at a
+// total usage of 90 MiB, which leaves 10 MiB for the other users.
 //
-// Charging never blocks or fails. Instead, when a user's budget is nearly exhausted, each of its connections stops
-// reading at its next transfer frame (budget_wait.go). Frames before that transfer are still processed, and connections
-// with Config.Internal set do not stop.
+// Charging never blocks or fails. Instead, when a user's Budget is nearly exhausted, each of the user's connections stops reading
+// at the next transfer frame (budget_wait.go). Frames before that transfer are still processed, and connections with
+// Config.Internal set do not stop.
 //
-// This cannot deadlock as long as releasing memory never depends on a paused reader. The engine ensures that as
-// follows:
-//
+// Pausing cannot deadlock as long as releasing memory never depends on a paused reader. The engine ensures that as follows:
 //   - A payload that is being written is released when the write completes. A peer that does not read is dropped after
-//     Config.WriteTimeout, which is not extended while the budget is exhausted.
-//   - A queued payload may need the peer's next flow, and an unsettled delivery the peer's disposition; either frame
-//     can be behind the paused transfer. A connection with queued or many unsettled outgoing deliveries therefore
-//     stops pausing when none of its user's readers has advanced for two seconds. It then refuses incoming deliveries
-//     until memory is available: unsettled ones are rejected with amqp:resource-limit-exceeded, and settled ones are
-//     dropped and counted in Stats.Refused. A [Client] releases them instead of rejecting them.
-//     A [Stream] is never refused; its reader goes on waiting.
+//     Config.WriteTimeout, which is not extended while the Budget is exhausted.
+//   - A queued payload may need the peer's next flow, and an unsettled delivery needs the peer's disposition. Either frame can be
+//     behind the paused transfer. A connection with queued or many unsettled outgoing deliveries therefore resumes reading when
+//     none of the user's readers has advanced for two seconds. The connection then refuses incoming deliveries until memory is
+//     available. Unsettled deliveries are rejected with amqp:resource-limit-exceeded (a [Client] releases them instead; see also
+//     [Receiver.SetCloseWhenOutOfMemory]), and settled deliveries are dropped. Stats.Refused counts both kinds. A [Stream] is
+//     never refused, so a connection that is paused at a Stream's frame stays paused.
 //   - A message that waits in the application for a consumer may need such a frame too; see [Receiver.HoldBack].
-//   - A partly received message can complete only by reading, so connections take turns to finish theirs. If that
-//     fails, the link with the largest one is detached with amqp:resource-limit-exceeded (budget_partials.go).
+//   - A partly received message can complete only if the reader continues, so the connections take turns to finish a message. If
+//     that fails, the link with the largest unfinished message is detached with amqp:resource-limit-exceeded
+//     (budget_partials.go).
 //
-// An application that retains a [Message] until a peer responds must bound that time, or copy the bytes and account for
-// them elsewhere.
+// An application that retains a [Message] until a peer responds must bound that time, or copy the bytes and account for the copy
+// elsewhere.
 //
-// A Budget is safe for concurrent use. A nil *Budget is valid and has no limit.
+// A Budget is safe for concurrent use. A nil *Budget has no limit and can be charged, but For, User, Held, Borrow and
+// ExpireUnfinished need a non-nil Budget.
 type Budget struct {
 	*budgetPool
 	user string       // empty for the Budget that NewBudget returns
 	held atomic.Int64 // see Held; unused if user is empty
 
-	// The user's waiting readers (budget_wait.go).
+	// The state of the user's readers that wait for memory (budget_wait.go).
 	waiting    atomic.Int32
-	advanced   atomic.Bool // an unfinished message has grown since the last poll
-	advancedAt time.Time   // guarded by waitList.mu
+	advanced   atomic.Bool // an unfinished message has grown since the last waitList.poll
+	advancedAt time.Time   // when a reader last made progress; guarded by waitList.mu
 	turn       atomic.Pointer[Conn]
-	turnUsed   atomic.Bool // since the last poll
-	turnUsedAt time.Time   // guarded by waitList.mu
+	turnUsed   atomic.Bool // the connection with the turn has read a frame since the last poll
+	turnUsedAt time.Time   // when the turn was last granted or used; guarded by waitList.mu
 }
 
 // budgetPool is the memory that the Budgets of all users share.
@@ -59,7 +60,7 @@ type budgetPool struct {
 	waiters  waitList
 	partials partialSet
 
-	lentToWindows atomic.Int64 // the sum of all windowLoans, in bytes; not part of used
+	lentToWindows atomic.Int64 // the sum of all sessions' windowLoan.bytes; not part of used
 }
 
 // NewBudget returns a Budget of limit bytes, which belongs to no user.
@@ -69,8 +70,8 @@ func NewBudget(limit int64) *Budget {
 	return p.root
 }
 
-// For returns the Budget that draws on the same memory and charges the given user. A caller that charges it must
-// keep the result, and release through it.
+// For returns the Budget that draws on the same memory as b and charges the given user. A caller that charges the returned Budget
+// must keep a reference to that Budget, and call Release on the same value.
 func (b *Budget) For(user string) *Budget {
 	if !account.IsUser(user) {
 		return b.root
@@ -81,7 +82,7 @@ func (b *Budget) For(user string) *Budget {
 // User returns the name that was passed to For, or "" if the Budget belongs to no user.
 func (b *Budget) User() string { return b.user }
 
-// Held returns the bytes that are charged to the user. Without a user, that is all of Used.
+// Held returns the bytes that are charged to the user. For a Budget that belongs to no user, Held equals Used.
 func (b *Budget) Held() int64 {
 	if b.user == "" {
 		return b.used.Load()
@@ -89,7 +90,7 @@ func (b *Budget) Held() int64 {
 	return b.held.Load()
 }
 
-// Used returns the number of bytes in use, by all users. It may exceed Limit.
+// Used returns the number of bytes in use by all users. The result may exceed Limit.
 func (b *Budget) Used() int64 {
 	if b == nil {
 		return 0
@@ -97,7 +98,7 @@ func (b *Budget) Used() int64 {
 	return b.used.Load()
 }
 
-// Limit returns the usage in bytes before which all readers have paused, or 0 for a nil Budget.
+// Limit returns the limit in bytes, or 0 for a nil Budget. Readers pause before the usage reaches the limit.
 func (b *Budget) Limit() int64 {
 	if b == nil {
 		return 0
@@ -105,7 +106,7 @@ func (b *Budget) Limit() int64 {
 	return b.limit
 }
 
-// HasRoom reports whether the user could go on if another percent of the limit were in use.
+// HasRoom reports whether the user's Budget would still not be exhausted if the usage grew by the given percentage of the limit.
 func (b *Budget) HasRoom(percent int64) bool {
 	if b == nil {
 		return true
@@ -115,11 +116,13 @@ func (b *Budget) HasRoom(percent int64) bool {
 	return claim.Verdict() == account.Granted
 }
 
-// Exhausted reports whether usage has reached the limit, or nine tenths of it for a user who holds more than half.
+// Exhausted reports whether usage has reached the limit. For a user who holds more than half of the limit, the threshold is nine
+// tenths of the limit.
 func (b *Budget) Exhausted() bool { return !b.HasRoom(0) }
 
-// UnderPressure reports whether the user should take only memory that it will soon release. That is so from half of the limit
-// on. A user who holds little is exempt for as long as possible, so that it does not pay for the others.
+// UnderPressure reports whether the user is under memory pressure, and should take only memory that will soon be released.
+// Pressure begins when half of the limit is in use. A user who holds less than a sixteenth of the limit is exempt until memory is
+// nearly exhausted, so that heavy users do not slow down light users.
 func (b *Budget) UnderPressure() bool {
 	if b == nil || b.used.Load() < b.limit/2 {
 		return false
@@ -136,10 +139,11 @@ func (b *Budget) Charge(n int64) {
 // Release subtracts n bytes that were added by Charge.
 func (b *Budget) Release(n int64) { b.Charge(-n) }
 
-// lendPercent is the usage up to which Borrow succeeds. The remainder is for publishers.
+// lendPercent is the usage, in percent of the limit, up to which Borrow succeeds. The remainder is kept for publishers.
 const lendPercent = 60
 
-// Borrow is Charge for a buffer that can do without the memory. It returns false instead if memory is not plentiful.
+// Borrow is like Charge, for a buffer that can work without the extra memory. If the usage would exceed 60% of the limit, Borrow
+// charges nothing and returns false.
 func (b *Budget) Borrow(n int64) bool {
 	if b.Used()+n > b.limit*lendPercent/100 {
 		return false
@@ -148,26 +152,26 @@ func (b *Budget) Borrow(n int64) bool {
 	return true
 }
 
-// use changes only Used.
+// use adds n bytes to Used, without charging a user.
 func (b *Budget) use(n int64) {
 	if b != nil {
 		b.used.Add(n)
 	}
 }
 
-// addHeld changes only Held.
+// addHeld adds n bytes to the user's Held, without changing Used.
 func (b *Budget) addHeld(n int64) {
 	if b != nil && b.user != "" {
 		b.held.Add(n)
 	}
 }
 
-// ChargeTo charges the connection's messages to a user. Call it in Handler.Opened. Config.Budget must be set.
+// ChargeTo charges the connection's messages to a user. Call ChargeTo in Handler.Opened. Config.Budget must be set.
 func (c *Conn) ChargeTo(user string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.cfg.Budget = c.cfg.Budget.For(user)
 }
 
-// Budget returns the Budget that the connection charges. It does not change after Handler.Opened.
+// Budget returns the Budget that the connection charges. The result does not change after Handler.Opened.
 func (c *Conn) Budget() *Budget { return c.cfg.Budget }

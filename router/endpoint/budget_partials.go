@@ -10,15 +10,18 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// An unfinished message times out when it has fallen unfinishedTimeout behind a sender of minUnfinishedRate. Sending
-// faster earns no time in advance. A fixed deadline would fail a large message on a slow uplink, and a plain idle
-// timeout would let one byte now and then keep the memory.
+// An unfinished message times out when the sender has fallen unfinishedTimeout behind the pace of minUnfinishedRate. A sender
+// that stops times out after 30 s. A sender of 512 bytes per second loses half a second every second, and times out after 60 s.
+// Sending faster makes up for lost time, but earns no time in advance.
+//
+// A fixed deadline would fail a large message on a slow uplink, and a plain idle timeout would let a sender keep the memory by
+// sending an occasional byte.
 const (
 	unfinishedTimeout = 30 * time.Second
 	minUnfinishedRate = 1 << 10 // bytes per second
 )
 
-// partialSet holds the links of clients that are in the middle of a message. Its lock is acquired after Conn.mu.
+// partialSet holds the client links that have received only part of a message. partialSet.mu is acquired after Conn.mu.
 type partialSet struct {
 	mu           sync.Mutex
 	all          map[*Receiver]struct{}
@@ -43,7 +46,8 @@ func (s *partialSet) list() []*Receiver {
 	return slices.Collect(maps.Keys(s.all))
 }
 
-// startEviction returns false if the last eviction is so recent that its effect may not be visible yet.
+// startEviction records the start of an eviction. It returns false if the previous eviction is so recent that the freed memory
+// may not be visible yet.
 func (s *partialSet) startEviction() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -54,17 +58,21 @@ func (s *partialSet) startEviction() bool {
 	return true
 }
 
-// evict frees memory for a user whose readers are stalled. It detaches the link with the largest unfinished message of
-// the user who holds most, and never that of a user who holds less than the stalled one. A sender that the engine itself
-// holds back is spared, unless deadlocked is set or its user holds most of the memory while another is stalled (G15). The
-// caller holds no lock.
+// evict frees memory for a user whose readers are stalled, by detaching one link that has an unfinished message. The victim is
+// the link with the largest unfinished message of the user who holds the most memory. A user who holds less than the stalled user
+// is never chosen.
+//
+// A link under backpressure is spared, because the engine itself keeps that sender from finishing. Such a link is evicted only if
+// deadlocked is set, or if the link's user holds more than half of the limit while another user is stalled (G15).
+//
+// The caller holds no lock.
 func (s *partialSet) evict(stalled *Budget, deadlocked bool) {
 	if !s.startEviction() {
 		return
 	}
 	var victim *Receiver
 	var victimHeld, victimSize int64
-	held := map[*Budget]int64{stalled: stalled.Held()} // read once, so that the links of one user compare equal
+	held := map[*Budget]int64{stalled: stalled.Held()} // Read each Held only once, so that the links of the same user compare equal.
 	for _, r := range s.list() {
 		budget := r.Conn().Budget()
 		if _, known := held[budget]; !known {
@@ -87,8 +95,8 @@ func (s *partialSet) evict(stalled *Budget, deadlocked bool) {
 	}
 }
 
-// ExpireUnfinished detaches the links of all users whose unfinished messages have timed out. The application calls it
-// periodically, with the time since the previous call.
+// ExpireUnfinished detaches every link, of any user, whose unfinished message has timed out. The application must call
+// ExpireUnfinished periodically; elapsed is the time since the previous call.
 func (b *Budget) ExpireUnfinished(elapsed time.Duration) {
 	for _, r := range b.partials.list() {
 		r.expirePartial(elapsed)
@@ -103,10 +111,10 @@ func (r *Receiver) expirePartial(elapsed time.Duration) {
 	case !cur.registered, c.cfg.Trunk:
 		return
 	case c.rd.waitingLink == r, r.session.waitsForTapsLocked():
-		return // the sender is not the one that is slow
+		return // the engine is causing the delay, not the sender
 	case c.rd.waitingLink != nil:
-		// The link's frames may be behind the one that waits. Stopping the clock would let a connection keep its
-		// messages forever by filling the memory with them.
+		// The reader is paused at a frame of another link, and this link's frames may be behind that frame. Run the clock at half
+		// speed. Stopping the clock would let a connection keep unfinished messages forever by filling the memory.
 		elapsed /= 2
 	}
 	earned := time.Duration(cur.size()-cur.checkedSize) * (time.Second / minUnfinishedRate)

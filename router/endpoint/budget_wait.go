@@ -6,30 +6,32 @@ import (
 	"time"
 )
 
-// A reader stops at a transfer frame for which its Budget has no room. If all frames stopped at the same level, the
-// memory could fill with halves of messages, none of which can finish. So they stop in three steps:
+// A reader pauses at a transfer frame for which the Budget has no room. If all frames paused at the same usage, the memory could
+// fill with partly received messages, none of which could finish. Frames therefore pause in three steps, shown here for a limit
+// of 100 MiB:
+//  1. At 92 MiB, the frames of unfinished messages pause.
+//  2. Up to 96 MiB, one connection of each user has the "turn", which lets the connection read on until it has finished a
+//     message. The turn then passes to the connection whose message has waited longest.
+//  3. At 98 MiB, the frames that pass straight through the router pause too: whole messages, and parts of a Stream that is being
+//     read.
 //
-//  1. Frames of unfinished messages stop first.
-//  2. One connection of each user has the turn, and goes on until it has finished a message. The turn then passes to
-//     the connection whose message has waited longest.
-//  3. Last to stop are the frames that pass straight through: whole messages, and parts of a Stream that is being read.
+// Messages that would wait for a consumer (Receiver.HoldBack) pause before step 1, at 88 MiB or earlier, so that the consumer
+// still has room to reply. For a user who holds more than half of the limit, all these levels are 10 MiB lower.
 //
-// Messages that would wait for a consumer (Receiver.HoldBack) stop before all of these, so that the consumer can still reply.
-//
-// A timer wakes the waiting readers. Waking them from Budget.Release would put these comparisons on the path of every
+// A timer wakes the paused readers, because waking readers from Budget.Release would add these comparisons to the path of every
 // message.
 
-// frameClass says how much room a transfer frame needs.
+// frameClass determines how much room in the Budget a transfer frame needs.
 type frameClass uint8
 
 const (
-	framePassThrough frameClass = iota // step 3
-	frameUnfinished                    // steps 1 and 2
-	frameBacklogged                    // it begins a message on a link that is marked by SetBacklogged or HoldBack
+	framePassThrough frameClass = iota // pauses at step 3
+	frameUnfinished                    // pauses at step 1, or at step 2 with the turn
+	frameBacklogged                    // begins a message on a link marked by SetBacklogged or HoldBack
 	frameOnTrunk                       // see Config.Trunk
 )
 
-// The room that must remain for each step, in percent of the limit.
+// The headroom that must remain for a frame to be read at each step, in percent of the limit.
 const (
 	heldBackHeadroom    = 12
 	unfinishedHeadroom  = 8
@@ -38,28 +40,28 @@ const (
 )
 
 const (
-	// flowingStreamBytes is how far the Taps of a Stream may lag while its frames count as passing through.
+	// flowingStreamBytes is how far the Taps of a Stream may lag while the Stream's frames still count as framePassThrough.
 	flowingStreamBytes = 4 * segmentSize
 	// budgetPollInterval is how often waiting readers are checked.
 	budgetPollInterval = 5 * time.Millisecond
-	// turnTimeout is how long a connection keeps the turn without using it.
+	// turnTimeout is how long a connection may keep the turn without reading a frame.
 	turnTimeout = time.Second
-	// budgetWaitTimeout is how long none of a user's readers may advance before they count as stalled.
+	// budgetWaitTimeout is how long all of a user's readers must go without progress to count as stalled.
 	budgetWaitTimeout = 2 * time.Second
-	// deadlockTimeout is how long they may be stalled before a message is evicted although its sender wants to go on. It
-	// exceeds the time that a store needs to replace a leader.
+	// deadlockTimeout is how long a user's readers may be stalled before even a message whose sender is under backpressure is
+	// evicted. The timeout exceeds the time that the store needs for a leader failover.
 	deadlockTimeout = 10 * time.Second
 )
 
 // nextFrame describes the transfer frame that a reader is about to process.
 type nextFrame struct {
 	receiver *Receiver
-	stream   *Stream // that the frame continues, or nil
+	stream   *Stream // the Stream that the frame continues, or nil
 	first    bool
 	last     bool
-	heldBack bool      // it begins a message on a client's link that is marked by HoldBack
-	pausable bool      // it is held back, and no consumer can be waiting for its connection
-	place    time.Time // when its message first had to wait, which orders the waitList
+	heldBack bool      // the frame begins a message on a client's link that is marked by HoldBack
+	pausable bool      // heldBack is set, and no consumer can be waiting for the connection's frames
+	place    time.Time // when the frame's message first had to wait; the sort key of the waitList
 }
 
 func (f *nextFrame) class() frameClass {
@@ -74,7 +76,8 @@ func (f *nextFrame) class() frameClass {
 	return frameUnfinished
 }
 
-// admits reports whether the frame may be read now. If not, needsTurn reports that only the turn is missing.
+// admits reports whether the frame may be read now. If not, needsTurn reports that the frame would be admitted if the connection
+// had the turn.
 func (b *Budget) admits(f *nextFrame) (ok, needsTurn bool) {
 	if b == nil || b.Used() < b.limit/2 {
 		return true, false
@@ -98,7 +101,8 @@ func (b *Budget) admits(f *nextFrame) (ok, needsTurn bool) {
 	return hasTurn, !hasTurn
 }
 
-// frameRead records the progress of an admitted frame, for the readers that wait.
+// frameRead records that an admitted frame was read, so that the user's waiting readers can detect progress. It gives up the turn
+// at the last frame of a message, or at any frame that continues a Stream.
 func (b *Budget) frameRead(f *nextFrame) {
 	if b == nil || (b.waiting.Load() == 0 && b.turn.Load() == nil) {
 		return
@@ -128,9 +132,11 @@ type waiter struct {
 	done   chan time.Duration // receives 0 if the frame is admitted, and otherwise how long the user has been stalled
 }
 
-// wait blocks until the frame is admitted, stop is closed or interrupt is signaled, and then returns true. If the user's
-// readers are stalled, it may evict an unfinished message, and returns false. It also returns false if a frame that is held
-// back can wait no longer. since is when the frame began to wait.
+// wait blocks until the frame is admitted, stop is closed or interrupt is signaled, and then returns true. since is when the
+// frame began to wait.
+//
+// If the user's readers are stalled, wait may evict an unfinished message, and returns false. If frame.heldBack is set, wait
+// returns false after budgetWaitTimeout, and evicts nothing. Neither timeout applies to a frame of the class frameBacklogged.
 func (b *Budget) wait(frame nextFrame, since time.Time, stop, interrupt <-chan struct{}) bool {
 	w := &waiter{budget: b, frame: frame, since: since, done: make(chan time.Duration, 1)}
 	b.waiting.Add(1)
@@ -200,11 +206,12 @@ func (w *waiter) wakeIfDue(now time.Time) bool {
 	}
 	stalled := min(now.Sub(w.since), now.Sub(b.advancedAt))
 	if w.frame.heldBack {
-		// The user's other readers have room to advance, which says nothing about this frame's consumer.
+		// The user's other readers still have room to advance, so their progress says nothing about this frame's consumer.
 		stalled = now.Sub(w.since)
 	}
 	reportedRecently := now.Sub(conn.stallReportedAt) < budgetWaitTimeout
-	// A backlogged link waits for the application, which neither eviction nor refusal would speed up.
+	// A backlogged link is never reported as stalled. Such a link waits for the application, which neither eviction nor refusal
+	// would speed up.
 	if stalled < budgetWaitTimeout || reportedRecently || w.frame.class() == frameBacklogged {
 		return false
 	}
@@ -213,9 +220,10 @@ func (w *waiter) wakeIfDue(now time.Time) bool {
 	return true
 }
 
-// SetBacklogged reports that the link's messages queue up in the application, from a call with true until a matching one
-// with false. Calls nest. While the Budget is crowded, the connection then stops reading at the link's next
-// message. The backlog must not depend on further frames of the connection.
+// SetBacklogged marks the link as backlogged, which means that the link's messages are queuing up in the application. Calls nest:
+// each call with true needs a matching call with false. While the link is marked and the Budget is under memory pressure, the
+// connection stops reading at the link's next message. Draining the backlog must therefore not depend on further frames from the
+// connection.
 func (r *Receiver) SetBacklogged(on bool) {
 	if on {
 		r.backlogged.Add(1)
@@ -224,16 +232,17 @@ func (r *Receiver) SetBacklogged(on bool) {
 	}
 }
 
-// SetCloseWhenOutOfMemory makes the connection close with amqp:connection:forced where an unsettled delivery of the link would
-// be rejected for lack of memory (see [Budget]). It does not apply to the deliveries of a transaction.
+// SetCloseWhenOutOfMemory makes the connection close with amqp:connection:forced instead of rejecting an unsettled delivery of
+// the link for lack of memory (see [Budget]). The setting does not apply to the deliveries of a transaction.
 func (r *Receiver) SetCloseWhenOutOfMemory(on bool) { r.closeWhenOutOfMemory.Store(on) }
 
-// HoldBack is like SetBacklogged for messages that wait for a consumer, who may depend on further frames of the
-// connection. If that is possible, the reader stops only when the Budget is nearly exhausted, and after budgetWaitTimeout
-// it refuses the link's messages to get to those frames. On a trunk HoldBack withdraws the link's credit instead, which
-// a router tolerates, unlike some clients.
+// HoldBack is like SetBacklogged, but for messages that wait for a consumer, which may in turn depend on further frames from the
+// same connection. If the connection could have such frames, the reader pauses only when the Budget is nearly exhausted. After
+// budgetWaitTimeout, the reader refuses the link's messages in order to reach the frames behind them. On a trunk (Config.Trunk),
+// HoldBack withdraws the link's credit instead, which routers tolerate and some clients do not.
 //
-// Closing the session's window was rejected: it would also stop a reply that the consumer sends before it takes the next message.
+// Closing the session window is not an option, because that would also block a reply that the consumer sends before taking the
+// next message.
 func (r *Receiver) HoldBack(on bool) {
 	var changed bool
 	if on {
@@ -254,15 +263,16 @@ func (r *Receiver) HoldBack(on bool) {
 	}
 }
 
-// holdsReaderBack reports whether HoldBack applies to the connection's reader, and not to the link's credit.
+// holdsReaderBack reports whether HoldBack is in effect and works by pausing the reader, rather than by withdrawing credit.
 func (r *Receiver) holdsReaderBack() bool { return r.heldBack.Load() > 0 && !r.Conn().cfg.Trunk }
 
-// pausableLocked reports whether no consumer can be waiting for the connection's frames.
+// pausableLocked reports whether the reader can pause without blocking a consumer. That is the case if the connection has no
+// Sender and is not receiving a Stream.
 func (c *Conn) pausableLocked() bool {
 	return !c.sessions.hasLinkLocked(func(l *link) bool { return l.snd != nil || l.rcv.cur.stream != nil })
 }
 
-// awaitMemory waits until rd.next may be read. It may return early.
+// awaitMemory waits until the Budget has room for rd.next. It may return early.
 func (rd *reader) awaitMemory() {
 	c := rd.c
 	if rd.waitingSince.IsZero() {
@@ -275,9 +285,10 @@ func (rd *reader) awaitMemory() {
 	if !c.cfg.Budget.wait(rd.next, rd.waitingSince, c.closing.stop, c.interrupt) {
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		// The flow or disposition that would free this connection's memory may be behind the waiting frame.
+		// The wait has stalled. The flow or disposition that would free this connection's memory may be behind the waiting frame,
+		// so refuse deliveries in order to read on.
 		if rd.next.heldBack {
-			rd.next.receiver.refusing = true // the connection's other links still have room
+			rd.next.receiver.refusing = true // only this link, because the others still have room
 		} else {
 			rd.refusing = c.out.queued > 0 || c.records.outInUse*recordSize >= recordChargeStep
 		}

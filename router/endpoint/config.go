@@ -10,13 +10,13 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// Config configures a connection. Only ContainerID is required; other zero fields take their documented defaults.
-// [Accept] and [Client] copy the Config, so one value can serve many connections, but the maps, slices and structs that
-// it points to must not be modified afterwards.
+// Config configures a connection. Only ContainerID is required; any other field that is zero takes the documented default.
+// [Accept] and [Client] copy the Config, so the same value can serve many connections, but the maps, slices and structs that the
+// Config points to must not be modified afterwards.
 type Config struct {
 	// ContainerID identifies this container to the peer (2.7.1).
 	ContainerID string
-	// Hostname is the virtual host that a client requests in its open and sasl-init frames. It is optional.
+	// Hostname is the optional virtual host that a client requests in the open and sasl-init frames.
 	Hostname string
 
 	// MaxFrameSize is the largest frame that the peer may send, in bytes. The minimum is 512 and the default is 65536.
@@ -28,35 +28,36 @@ type Config struct {
 	// MaxLinks limits the links across all sessions. Further links are refused with amqp:resource-limit-exceeded. The
 	// default is 4096.
 	MaxLinks int
-	// MaxRefusedLinks limits the links that were refused because of a resource limit and that the peer has not yet
-	// detached. A link beyond the limit ends its session, which stops a peer that keeps attaching without reading.
-	// Each refused link may use 1 KiB beyond MaxAttachBytes for its name. The default is 64.
-	// After Conn.LimitBuffers, the account limits their number instead.
+	// MaxRefusedLinks limits the links that were refused because of a resource limit and that the peer has not yet detached. A
+	// further refusal ends the session, which stops a peer that keeps attaching without reading. Each refused link may use 1 KiB
+	// beyond MaxAttachBytes for the link name. The default is 64. After Conn.LimitBuffers, the user's account limits the number
+	// of refused links instead.
 	MaxRefusedLinks int
-	// MaxAttachBytes limits the memory retained for the peer's open and for the begin and attach frames of live
-	// sessions and links. Each counts as the larger of its encoded and decoded size. See also Conn.SetAccount.
-	// Beyond either limit, a link is refused and a session is ended with
-	// amqp:resource-limit-exceeded. The default is 4 MiB.
+	// MaxAttachBytes limits the memory retained for the peer's open and for the begin and attach frames of live sessions and
+	// links. Each frame counts as the larger of its encoded and decoded size. If a frame exceeds this limit or the limit of the
+	// user's account (Conn.SetAccount), the link is refused or the session is ended with amqp:resource-limit-exceeded. The
+	// default is 4 MiB.
 	MaxAttachBytes int64
 	// SessionWindow is the incoming window of each session, in transfer frames (2.5.6). The default is 2048.
 	SessionWindow uint32
-	// SendQueue and SendQueueBytes limit a Sender's unwritten deliveries, by count and by payload bytes. The peer's
-	// session window adds to each limit, up to a total of five times the configured value. A full queue
-	// makes Send fail even if there is link credit. A single message may exceed SendQueueBytes. The defaults are 1024
-	// and 1 MiB. While its Budget is exhausted, a client's queue takes only a few deliveries.
+	// SendQueue and SendQueueBytes limit a Sender's unwritten deliveries, by count and by payload bytes. The peer's session
+	// window adds to each limit, up to a total of five times the configured value. A full queue makes Send fail even if there is
+	// link credit. A single message may exceed SendQueueBytes. The defaults are 1024 and 1 MiB. While the Budget is exhausted,
+	// the queue takes only a few deliveries, unless Internal or Trunk is set.
 	SendQueue      int
 	SendQueueBytes int64
 	// MaxMessageSize is the largest incoming message, in bytes, on links whose local attach sets no max-message-size.
 	// The default is 100 MiB.
 	MaxMessageSize uint64
 
-	// StreamThreshold is the size in bytes above which an incomplete message is delivered as a [Stream]. Zero disables
-	// streaming. [Receiver.SetStreamThreshold] overrides it for one link.
+	// StreamThreshold is the size in bytes above which an incomplete message is delivered as a [Stream]. Zero disables streaming.
+	// [Receiver.SetStreamThreshold] overrides the threshold for a single link.
 	StreamThreshold int64
-	// StreamReadAhead delays a [Stream] until the message is complete or exceeds this size in bytes, unless the Budget is
-	// crowded. A Stream that is complete cannot make its readers wait for a slow sender. Zero disables it.
+	// StreamReadAhead delays a [Stream] until the message is complete or exceeds this size in bytes, unless the Budget is under
+	// memory pressure. The delay helps because the readers of a complete Stream never wait for a slow sender. Zero disables the
+	// delay.
 	StreamReadAhead int64
-	// TransactionReadAhead replaces a lower StreamReadAhead for a message whose state names a transaction.
+	// TransactionReadAhead is used instead of StreamReadAhead, if higher, for a message that belongs to a transaction.
 	TransactionReadAhead int64
 	// MaxStreamLag is how many bytes the slowest Tap of a Stream may lag before the sender's session window is no
 	// longer renewed. The default is 1 MiB.
@@ -64,75 +65,79 @@ type Config struct {
 	// WindowBytes additionally limits the session window to about this many bytes, estimated from recent frame sizes. A
 	// Stream under backpressure can still grow by this amount. Zero means no limit.
 	WindowBytes int64
-	// WidenWindow lets a busy session add up to an eighth of the Budget to WindowBytes, while that is free. It needs a Budget.
+	// WidenWindow lets a busy session add up to an eighth of the Budget's limit to WindowBytes, while that memory is free
+	// (session_loan.go). Budget must be set.
 	WidenWindow bool
 
-	// IdleTimeout is how long the peer may send nothing before the connection is closed. Half of it is advertised
-	// (2.4.5). The default is 60 seconds; a negative value disables it.
+	// IdleTimeout is how long the peer may send nothing before the connection is closed. The open frame advertises half of this
+	// value (2.4.5). The default is 60 seconds; a negative value disables the timeout.
 	IdleTimeout time.Duration
-	// BusyTimeout extends IdleTimeout, and WriteTimeout unless the Budget is exhausted, to this time while the peer's host
-	// answers TCP. It works only on Linux. Zero means no extension.
+	// BusyTimeout extends IdleTimeout and WriteTimeout to this duration while the peer's host still responds at the TCP level.
+	// WriteTimeout is not extended while the Budget is exhausted. The extension works only on Linux. Zero means no extension.
 	BusyTimeout time.Duration
-	// HandshakeTimeout limits the time from the start of Run to the peer's open, including TLS and SASL. A server starts
-	// it again when it has checked the credentials. The default is 10 seconds.
+	// HandshakeTimeout limits the time from the start of Run to the peer's open, including TLS and SASL. A server restarts the
+	// timeout after checking the credentials. The default is 10 seconds.
 	HandshakeTimeout time.Duration
 	// CloseTimeout limits the close handshake, whichever side starts it. The default is 5 seconds.
 	CloseTimeout time.Duration
-	// WriteTimeout limits a single write, which is at most a few hundred KiB, and so guarantees that memory queued for
-	// a peer is eventually released. The connection is dropped when it expires. On Linux it is extended while the peer
-	// acknowledges at least 1 KiB per second, unless the Budget is exhausted. It also limits how long the reader
-	// pauses for a Stream that is not being read; the session is then ended. The default is 30 seconds.
+	// WriteTimeout limits a single write, which is at most a few hundred KiB, and so guarantees that memory queued for a peer is
+	// eventually released. When the timeout expires, the connection is dropped. On Linux the timeout is extended while the peer
+	// acknowledges at least 1 KiB per second, unless the Budget is exhausted.
+	//
+	// WriteTimeout also limits how long the reader pauses for a Stream that is not being read; the session is then ended. The
+	// default is 30 seconds.
 	WriteTimeout time.Duration
 
 	// OfferedCapabilities and Properties are sent in the open frame.
 	OfferedCapabilities []amqp.Symbol
 	Properties          map[amqp.Symbol]any
 
-	// TLS lets a server upgrade connections that start with the AMQP TLS header (5.2). If it is nil, such a client
-	// receives a supported header and is disconnected. For TLS from the first byte, pass a *tls.Conn to Accept or
-	// Client instead; Run performs its handshake within HandshakeTimeout.
+	// TLS lets a server upgrade connections that start with the AMQP TLS header (5.2). If TLS is nil, such a client receives a
+	// supported header and is disconnected. For TLS from the first byte, pass a *tls.Conn to Accept or Client instead; Run
+	// performs the TLS handshake within HandshakeTimeout.
 	TLS *tls.Config
 
-	// SASL holds a client's credentials. If it is nil, the client skips the SASL layer.
+	// SASL holds a client's credentials. If SASL is nil, the client skips the SASL layer.
 	SASL *Credentials
-	// Authenticate is a server's authentication policy. If it is nil, the server admits any client that uses ANONYMOUS
+	// Authenticate is a server's authentication policy. If Authenticate is nil, the server admits any client that uses ANONYMOUS
 	// or skips SASL.
 	Authenticate *Authentication
 
 	// Budget is the memory limit shared with other connections. Nil means no limit.
 	Budget *Budget
-	// RequestCost is how many tokens of the account's Overhead rate a begin, an attach or Conn.CountRequest costs. A frame
-	// without effect costs one. The reader waits for them.
+	// RequestCost is the number of tokens that a begin, an attach or a call to Conn.CountRequest takes from the rate limit
+	// account.Account.Overhead. A frame without effect takes one token. When the tokens run out, the reader sleeps.
 	RequestCost uint64
-	// Internal marks a trusted connection between nodes. It is charged to the Budget but never pauses for it, is exempt
-	// from flood control, and counts any received byte as activity for IdleTimeout.
+	// Internal marks a trusted connection between nodes. Such a connection is charged to the Budget but never pauses for memory,
+	// is exempt from flood control, and counts any received byte as activity for IdleTimeout.
 	Internal bool
-	// Trunk marks a connection that carries the messages of many clients, which are held back elsewhere. Its reader stops
-	// only when the Budget is exhausted, it has no flood limit, and its unfinished messages do not time out.
+	// Trunk marks a connection that carries the messages of many clients, which are throttled elsewhere. The reader of a trunk
+	// pauses only when the Budget is exhausted. A trunk has no flood limit, and no timeout for unfinished messages.
 	Trunk bool
 }
 
 // Credentials are the SASL credentials of a client.
 type Credentials struct {
-	// User is the user name. If it is empty, the client uses ANONYMOUS. Otherwise it uses the first of SCRAM-SHA-512,
+	// User is the user name. If User is empty, the client uses ANONYMOUS. Otherwise the client uses the first of SCRAM-SHA-512,
 	// SCRAM-SHA-256 and PLAIN that the server offers.
 	User     string
 	Password string
-	// IsToken means that Password is a bearer token. The server must see it, so the client uses PLAIN, even without a User.
+	// IsToken means that Password is a bearer token. The server must see the token itself, so the client uses PLAIN, even without
+	// a User.
 	IsToken bool
 	// NoPlain rules out PLAIN, which reveals the password to the server and, without TLS, to the network.
 	NoPlain bool
-	// External replaces ANONYMOUS with EXTERNAL if the server offers it, for a client with a TLS certificate.
+	// External makes a client with a TLS certificate use EXTERNAL instead of ANONYMOUS, if the server offers EXTERNAL.
 	External bool
 }
 
-// Authentication is a server's authentication policy (5.3). Its functions run on the connection's reader goroutine and
-// may block. An error that wraps [ErrTemporary] closes the connection without a SASL outcome, so that the client reconnects.
-// Any other is reported as the SASL code auth.
+// Authentication is a server's authentication policy (5.3). The functions run on the connection's reader goroutine and may block.
+// An error that wraps [ErrTemporary] closes the connection without a SASL outcome, so that the client reconnects. Any other error
+// is reported with the SASL code "auth".
 type Authentication struct {
 	// Anonymous enables the ANONYMOUS mechanism for clients without an identity. See also External.
 	Anonymous bool
-	// AllowNoSASL admits clients that skip the SASL layer. They are treated as anonymous.
+	// AllowNoSASL admits clients that skip the SASL layer. Such clients are treated as anonymous.
 	AllowNoSASL bool
 	// Check authenticates a client and returns its identity. mechanism is "ANONYMOUS", "PLAIN", or "" for a client that
 	// skipped SASL. If Check is nil, PLAIN is not offered and anonymous clients get the empty identity.
@@ -141,22 +146,23 @@ type Authentication struct {
 	PlainNeedsTLS bool
 	// CheckCleartext, if set, may refuse a PLAIN password that has arrived without TLS. Check is then not called.
 	CheckCleartext func(password string) error
-	// SCRAM returns the stored keys of a user, whose name becomes the identity. mechanism is "SCRAM-SHA-256" or
-	// "SCRAM-SHA-512" (RFC 7677). For an unknown user it should return deterministic fake keys, so that clients cannot
-	// enumerate users. If SCRAM is nil, neither mechanism is offered.
-	// The result has one entry for each of the user's passwords. All must have the same Salt and Iterations.
+	// SCRAM returns the stored keys of a user, whose name becomes the identity. mechanism is "SCRAM-SHA-256" or "SCRAM-SHA-512"
+	// (RFC 7677). The result has an entry for each of the user's passwords, and all entries must have the same Salt and
+	// Iterations. For an unknown user, SCRAM should return deterministic fake keys, so that clients cannot enumerate users. If
+	// SCRAM is nil, neither mechanism is offered.
 	SCRAM func(mechanism, user string) ([]SCRAMKeys, error)
 	// External maps a TLS client certificate to an identity. Each of the verified chains begins with that certificate.
 	// EXTERNAL is offered only if External is set and the client presented a certificate. ANONYMOUS is then offered too,
 	// and gives the same identity.
 	External func(chains [][]*x509.Certificate) (identity string, err error)
-	// IsKnown, if set, reports whether External has an identity for a certificate. If not, ANONYMOUS ignores the certificate.
+	// IsKnown, if set, reports whether External has an identity for a certificate. If IsKnown returns false, the ANONYMOUS
+	// mechanism ignores the certificate.
 	IsKnown func(chains [][]*x509.Certificate) bool
-	// OnCertificate, if set, receives the verified chains of the client's TLS certificate, whatever the mechanism. It is
-	// called before Finish, and only if there is a certificate.
+	// OnCertificate, if set, receives the verified chains of the client's TLS certificate, whatever the mechanism. OnCertificate
+	// is called before Finish, and only if there is a certificate.
 	OnCertificate func(chains [][]*x509.Certificate)
-	// Finish, if set, receives the result of the client's SASL attempt and returns the result in force. It is not called
-	// if the connection fails first.
+	// Finish, if set, receives the result of the client's SASL attempt and returns the final result, which may differ. Finish is
+	// not called if the connection fails first.
 	Finish func(err error) error
 }
 
@@ -165,7 +171,7 @@ type SCRAMKeys struct {
 	Salt                 []byte
 	Iterations           int
 	StoredKey, ServerKey []byte
-	// OnVerified, if set, is called when a client has proved this password, before [Authentication.Finish].
+	// OnVerified, if set, is called when a client has proved that it knows this password, before [Authentication.Finish].
 	OnVerified func()
 }
 

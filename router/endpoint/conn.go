@@ -13,12 +13,12 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// A Conn is an AMQP connection (2.4). Create one with [Accept] or [Client], then call [Conn.Run].
+// A Conn is an AMQP connection (2.4). Create a Conn with [Accept] or [Client], then call [Conn.Run].
 type Conn struct {
-	// These do not change after the handshake.
+	// These fields do not change after the handshake.
 	socket   net.Conn // as passed to Accept or Client
-	nc       net.Conn // socket, or the TLS layer that negotiate put on top of it
-	cfg      Config   // except that ChargeTo and UnlimitWindows change it under mu
+	nc       net.Conn // socket, or the TLS layer that negotiate added on top
+	cfg      Config   // an exception: ChargeTo and UnlimitWindows change cfg under mu
 	h        Handler
 	isClient bool
 	login    loginResult
@@ -44,7 +44,7 @@ type Conn struct {
 	probe    connProbe
 	stats    Stats
 
-	stallReportedAt time.Time // when the reader last woke as stalled; guarded by waitList.mu
+	stallReportedAt time.Time // when the reader was last woken because of a stall; guarded by waitList.mu
 
 	traces atomic.Pointer[[]*Trace] // nil if there are none; replaced under mu, read without it
 }
@@ -56,7 +56,7 @@ type Stats struct {
 	DeliveriesIn              uint64 // completely received
 	DeliveriesOut             uint64 // completely written
 	Refused                   uint64 // deliveries refused because the Budget was exhausted
-	Writes                    uint64 // socket calls
+	Writes                    uint64 // write calls on the socket
 	Sessions, Links           int    // currently open
 	UnsettledIn, UnsettledOut int
 	Queued                    int   // deliveries not yet completely written
@@ -86,7 +86,7 @@ func newConn(nc net.Conn, cfg Config, h Handler, isClient bool) *Conn {
 			},
 		},
 		closing: closeState{stop: make(chan struct{})},
-		// 2.4.1: until the peer's open raises the sizes.
+		// 2.4.1: the minimum sizes apply until the peer's open raises them.
 		limits: peerLimits{maxFrameSize: amqp.MinMaxFrameSize, maxAttachSize: amqp.MinMaxFrameSize, channelMax: cfg.ChannelMax},
 		writer: writerState{wake: make(chan struct{}, 1), done: make(chan struct{})},
 	}
@@ -98,12 +98,12 @@ func newConn(nc net.Conn, cfg Config, h Handler, isClient bool) *Conn {
 	return c
 }
 
-// Run performs the handshake, serves the connection until it ends, and closes the socket. It calls the Handler on the
-// calling goroutine and must be called exactly once. When ctx is done, the connection is closed with
-// amqp:connection:forced, or with the cause of ctx if that is an [*amqp.Error].
+// Run performs the handshake, serves the connection until it ends, and closes the socket. Run calls the Handler on the calling
+// goroutine and must be called exactly once. When ctx is done, the connection is closed with amqp:connection:forced, or with the
+// cause of ctx if that is an [*amqp.Error].
 //
-// Run returns nil if either side closed the connection without an error. Otherwise it returns a [*PeerError], a
-// [*LocalError], or an error wrapping [ErrHandshake], [ErrAuthentication] or [ErrDropped].
+// Run returns nil if either side closed the connection without an error. Otherwise the error is a [*PeerError] or a
+// [*LocalError], or wraps [ErrHandshake], [ErrAuthentication] or [ErrDropped].
 func (c *Conn) Run(ctx context.Context) error {
 	defer func() { c.nc.Close() }()
 	if c.cfg.Internal {
@@ -185,8 +185,8 @@ func (c *Conn) Begin() (*Session, error) {
 	return s, nil
 }
 
-// NetConn returns the underlying connection, for its addresses and TLS state. The caller must not read, write or close
-// it.
+// NetConn returns the underlying connection, for inspecting addresses and TLS state. The caller must not call Read, Write or
+// Close on the result.
 func (c *Conn) NetConn() net.Conn { return c.nc }
 
 // Data returns the value stored by SetData.

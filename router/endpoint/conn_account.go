@@ -8,35 +8,35 @@ import (
 	"github.com/posthouse/posthouse/router/common/queue"
 )
 
-// A connection charges its user's account for what the peer makes it keep (G15).
+// A connection charges the user's account for the memory that the peer makes the engine retain (G15).
 //
-// Each charge belongs to the holding of a connection, session or link. It is taken before the object is created, and
-// released when the engine forgets the object: for a link, only after both sides have detached.
+// Each charge is recorded in the holding of a connection, session or link. The charge is taken before the object is created, and
+// released when the engine forgets the object. For a link, that happens only after both sides have detached.
 //
-// A refused session or link also exists until the peer ends it. That remnant is charged to account.Buffers, because
-// account.ConnectionMemory is used up by then. If it does not fit either, the connection is closed.
+// Even a refused session or link uses memory until the peer ends it. That memory is charged to account.Buffers, because
+// account.ConnectionMemory is used up by then. If account.Buffers has no room either, the connection is closed.
 
-// Estimates of memory in bytes, without the peer's frames.
+// Estimated memory use in bytes, not counting the frames retained from the peer.
 const (
-	connOverhead    = 26 << 10 // two stacks, a small read buffer, and the Handler's state
-	tlsOverhead     = 32 << 10 // the record buffers, which grow and never shrink
+	connOverhead    = 26 << 10 // two goroutine stacks, a small read buffer, and the Handler's state
+	tlsOverhead     = 32 << 10 // the TLS record buffers, which grow and never shrink
 	sessionOverhead = 1 << 10
 	linkOverhead    = 1 << 10
 
-	// Tables and maps do not shrink, so they are charged by their largest size.
-	slotSize  = 12  // in a table by the peer's channel or handle
-	entrySize = 128 // in the maps of links
+	// Tables and maps do not shrink, so the charge is for the peak size.
+	slotSize  = 12  // per slot of a table indexed by the peer's channel or handle
+	entrySize = 128 // per entry in the maps of links
 )
 
-// accountCharges is what a connection has charged, and to whom. It is guarded by Conn.mu.
+// accountCharges records what a connection has charged, and to which account. It is guarded by Conn.mu.
 type accountCharges struct {
 	account     *account.Account                // see SetAccount; may be nil
 	buffers     atomic.Pointer[account.Account] // see LimitBuffers; may be nil, and may be read without the lock
-	held        holding                         // of the connection itself
+	held        holding                         // the charges of the connection itself
 	attachBytes int64                           // see Config.MaxAttachBytes
 }
 
-// releaseChargeLocked releases and empties h, except for memory that is pinned.
+// releaseChargeLocked releases the charges of h. If h is pinned, h.memory stays charged until the last Unpin.
 func (a *accountCharges) releaseChargeLocked(h *holding) {
 	a.buffers.Load().Release(account.Buffers, uint64(h.buffers))
 	h.buffers = 0
@@ -47,17 +47,17 @@ func (a *accountCharges) releaseChargeLocked(h *holding) {
 	}
 }
 
-// holding is what one connection, session or link has charged.
+// A holding records the bytes that a connection, session or link has charged to the user's account.
 type holding struct {
-	memory  int64 // account.ConnectionMemory
-	buffers int64 // account.Buffers
+	memory  int64 // charged to account.ConnectionMemory
+	buffers int64 // charged to account.Buffers
 
 	pins int32 // see Receiver.Pin
-	due  bool  // the refund of memory waits for the pins
+	due  bool  // memory is to be released as soon as pins reaches zero
 }
 
-// Pin keeps the link, its session and its connection charged until Unpin, even if they end. A Handler that may refer to
-// the link after Handler.Detached must call it while the link is attached.
+// Pin keeps the link, its session and its connection charged to the account until Unpin, even after they have ended. A Handler
+// that may refer to the link after Handler.Detached must call Pin while the link is attached.
 func (r *Receiver) Pin() { r.addPins(1) }
 
 // Unpin undoes Pin.
@@ -75,8 +75,8 @@ func (r *Receiver) addPins(n int32) {
 	}
 }
 
-// SetAccount charges the connection, its sessions and its links to a. The error is an *account.Refusal. Call it in
-// Handler.Opened.
+// SetAccount charges the memory of the connection, including sessions and links, to a. The error is an *account.Refusal. Call
+// SetAccount in Handler.Opened.
 func (c *Conn) SetAccount(a *account.Account) error {
 	size := int64(connOverhead)
 	if c.tlsState() != nil {
@@ -93,10 +93,11 @@ func (c *Conn) SetAccount(a *account.Account) error {
 	return nil
 }
 
-// Account returns the argument of SetAccount, or nil. It does not change after Handler.Opened.
+// Account returns the argument of SetAccount, or nil. The result does not change after Handler.Opened.
 func (c *Conn) Account() *account.Account { return c.charges.account }
 
-// takeLocked charges a begin or attach frame and the overhead that it causes, or returns the error for the peer.
+// takeLocked charges the size of an open, begin or attach frame, plus overhead, both in bytes. If a limit is exceeded, it returns
+// the error for the peer.
 func (c *Conn) takeLocked(frame, overhead int64) *amqp.Error {
 	if c.charges.attachBytes+frame > c.cfg.MaxAttachBytes {
 		return amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
@@ -108,7 +109,8 @@ func (c *Conn) takeLocked(frame, overhead int64) *amqp.Error {
 	return nil
 }
 
-// chargeRefusedLocked charges what remains of a refused session or link. If that fails, it closes the connection.
+// chargeRefusedLocked charges the memory that a refused session or link still uses. If the account has no room, it closes the
+// connection and returns false.
 func (c *Conn) chargeRefusedLocked(size int64, refusal *amqp.Error) bool {
 	if c.charges.buffers.Load().Take(account.Buffers, uint64(size)) != nil {
 		c.failLocked(refusal)
@@ -139,7 +141,7 @@ func (s *Session) unchargeLocked() {
 			l.unchargeLocked()
 		}
 	}
-	// A pinned link must not keep the others in memory.
+	// A pinned link keeps the session in memory, but must not keep the session's other links.
 	s.byHandle = nil
 	s.byRemote = nil
 	s.remoteDetached = nil
@@ -174,7 +176,7 @@ func (s *Session) takeLinkLocked(handle uint32, frame int64) (holding, *amqp.Err
 	return holding{memory: frame + linkOverhead}, nil
 }
 
-// chargeBeginLocked charges the peer's begin, or returns the error with which the session must end.
+// chargeBeginLocked charges the peer's begin frame, or returns the error with which the session must end.
 func (s *Session) chargeBeginLocked(f amqp.Frame, b *amqp.Begin) *amqp.Error {
 	c := s.conn
 	size := max(int64(len(f.Body)), b.Footprint())
@@ -187,7 +189,7 @@ func (s *Session) chargeBeginLocked(f amqp.Frame, b *amqp.Begin) *amqp.Error {
 		c.charges.held.memory += growth
 		return nil
 	}
-	// A begin needs a response even so, but none of its fields are retained.
+	// A refused begin still needs a response, but the optional fields are not retained.
 	b.OfferedCapabilities = nil
 	b.DesiredCapabilities = nil
 	b.Properties = nil

@@ -6,12 +6,14 @@ import (
 	"github.com/posthouse/posthouse/router/common/account"
 )
 
-// A busy connection uses twenty times the memory of an idle one. Reserving that for each would allow few connections, so
-// they draw on account.Buffers as they need it (G15):
-//
-//   - What only saves time, and may be kept while idle, can fill half: caches, and large buffers for small frames.
-//   - Writers can fill three quarters. Beyond that they write in small steps.
-//   - The rest is for frames that exceed the small read buffer. A reader waits for it under the rule of package account.
+// A busy connection uses twenty times as much memory as an idle connection. Reserving that much for every connection would allow
+// few connections, so connections draw on account.Buffers on demand (G15). Less important uses stop first:
+//   - Memory that only saves time, and may be kept while idle, is available until the bound is half used. This covers caches, and
+//     large read buffers for small frames.
+//   - Write buffers are available until the bound is three quarters used. Beyond that, a writer writes about 2 KiB (smallWrite)
+//     at a time instead of 64 KiB.
+//   - The rest is for frames that exceed the small read buffer of 4 KiB. The reader of such a frame waits until
+//     account.Account.Take grants the memory.
 const (
 	cachePercent  = 50
 	writerPercent = 75
@@ -20,10 +22,10 @@ const (
 // smallWrite replaces maxWriteBuffered for a writer that could not borrow a buffer.
 const smallWrite = 2 << 10
 
-// bufferPollInterval is how often a reader that waits for a buffer tries again.
+// bufferPollInterval is the retry interval of a reader that waits for a buffer.
 const bufferPollInterval = 50 * time.Millisecond
 
-// LimitBuffers also charges the connection's buffers and caches to its account. Call it in Handler.Opened, after
+// LimitBuffers also charges the connection's buffers and caches to the user's account. Call LimitBuffers in Handler.Opened, after
 // SetAccount.
 func (c *Conn) LimitBuffers() {
 	c.mu.Lock()
@@ -32,7 +34,8 @@ func (c *Conn) LimitBuffers() {
 	c.records.setBufferAccountLocked(c.charges.account)
 }
 
-// borrow charges size bytes, unless the buffers of all users would exceed percent of their bound.
+// borrow charges size bytes to account.Buffers. It returns false instead if the buffers of all users would then exceed the given
+// percentage of the bound.
 func borrow(a *account.Account, size, percent uint64) bool {
 	if !a.Within(account.Buffers, size, percent) {
 		return false
@@ -53,20 +56,21 @@ func (r *Receiver) BorrowCache(size int64) bool {
 	return true
 }
 
-// reserveReadBuffer returns the size of the next read buffer, given the preferred one, and adjusts the charge. It returns false
-// if the reader must wait.
+// reserveReadBuffer takes the preferred size of the next read buffer, adjusts rd.bufferCharge, and returns the size that the
+// account allows. The second result is false if the reader must wait for memory.
 func (rd *reader) reserveReadBuffer(size int) (int, bool) {
 	bufferAccount := rd.c.charges.buffers.Load()
 	if bufferAccount == nil {
 		return size, true
 	}
-	// One charge covers the largest frame, so a reader never waits while it holds a buffer.
+	// A single charge covers the largest frame, so a reader that holds a large buffer never has to wait for a larger buffer.
 	bufferCharge := uint64(max(largeChunk, rd.c.cfg.MaxFrameSize))
 	required := rd.w-rd.r >= smallChunk
 	switch {
 	case size <= smallChunk:
 	case rd.bufferCharge > 0:
-		// An unfinished message must go on: the holders of all other buffers may be waiting for its memory.
+		// Keep the large buffer in the middle of a message. The reader might not get another, because the readers that hold all
+		// other buffers may be waiting for this message's memory.
 		if required || rd.transfer.More || bufferAccount.Within(account.Buffers, 0, cachePercent) {
 			return size, true
 		}
@@ -100,7 +104,8 @@ func (rd *reader) awaitBuffer() {
 	rd.lastFrame = time.Now() // time spent paused does not count as idle
 }
 
-// dropEventBuffers frees the event slices before the reader blocks, if memory is scarce. See cachedObjectSize.
+// dropEventBuffers frees the event slices before the reader blocks on the socket, if memory is scarce. The slices have no
+// separate charge; see cachedObjectSize.
 func (rd *reader) dropEventBuffers() {
 	const keep = 8
 	c := rd.c
@@ -115,13 +120,13 @@ func (rd *reader) dropEventBuffers() {
 	}
 }
 
-// writeWithBuffer calls writePending with a large buffer if it can borrow one.
+// writeWithBuffer calls writePending with a large buffer if the account has room, and otherwise with small writes.
 func (w *writer) writeWithBuffer() (done bool) {
 	defer func() { w.buf = nil }()
 	bufferAccount := w.c.charges.buffers.Load()
 	size := uint64(2 * maxWriteBuffered)
 	if !w.writev {
-		size += 2 * maxWritePieces // flush joins the pieces
+		size += 2 * maxWritePieces // flush copies the pieces into a single buffer
 	}
 	w.smallWrites = !borrow(bufferAccount, size, writerPercent)
 	if w.smallWrites {

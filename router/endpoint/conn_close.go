@@ -10,10 +10,11 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// closeState is the end of a connection: the exchange of close frames (2.4.3), or the loss of the socket. It is guarded by Conn.mu.
+// closeState tracks how a connection ends: by the exchange of close frames (2.4.3), or by the loss of the socket. It is guarded
+// by Conn.mu.
 type closeState struct {
 	needed     bool      // a close frame is pending
-	deadline   time.Time // set together with needed
+	deadline   time.Time // when the close handshake times out; set together with needed
 	wait       closeWait
 	endHolds   int  // unreleased Session.HoldEnd calls, over all sessions
 	omit       bool // see OmitClose
@@ -23,12 +24,12 @@ type closeState struct {
 	dead       bool // the socket has failed or is closed; nothing more is written
 
 	byApplication bool        // Close or Abort was called
-	sentErr       *amqp.Error // for the close frame
+	sentErr       *amqp.Error // the error to send in the close frame
 	localErr      *amqp.Error // the peer's protocol violation, or the argument of Close
 	peerErr       *amqp.Error
 	ioErr         error
 
-	stop    chan struct{} // closed to end all waits, once the connection is closing or dead; receiving needs no lock
+	stop    chan struct{} // The stop channel is closed to end all waits, once the connection is closing or dead. Receiving needs no lock.
 	stopped bool
 }
 
@@ -47,7 +48,7 @@ func (s *closeState) stopLocked() {
 	}
 }
 
-// isForcedAndUnansweredLocked reports whether the peer owes its response to a close with amqp:connection:forced.
+// isForcedAndUnansweredLocked reports whether this side closed with amqp:connection:forced and the peer has not responded.
 func (s *closeState) isForcedAndUnansweredLocked() bool {
 	return s.sentErr != nil && s.sentErr.Condition == amqp.ErrCondConnectionForced && !s.received && !s.omit
 }
@@ -67,11 +68,11 @@ func (s *closeState) runErrorLocked(wasOpened bool) error {
 	return fmt.Errorf("%w: %w", ErrDropped, s.ioErr)
 }
 
-// Close starts an orderly close, sending err to the peer if it is not nil. Earlier settlements are still sent, but
-// unwritten deliveries are lost. Close does not block: Run returns when the peer has responded, or after
-// Config.CloseTimeout. Further calls do nothing.
+// Close starts an orderly close, and sends err to the peer unless err is nil. Earlier settlements are still sent, but unwritten
+// deliveries are lost. Close does not block: Run returns when the peer has responded, or after Config.CloseTimeout. Further calls
+// do nothing.
 //
-// A server refuses a connection by calling Close before Handler.Opened returns. Its open then has
+// A server refuses a connection by calling Close before Handler.Opened returns. The server's open then has the property
 // [PropEstablishmentFailed].
 func (c *Conn) Close(err *amqp.Error) {
 	c.mu.Lock()
@@ -119,13 +120,12 @@ func (c *Conn) markDeadLocked(err error) {
 	c.writer.wakeLocked()
 }
 
-// HoldEnd delays the response to the peer's end of this session, and to its close of the connection, until release is
-// called. Use it for cleanup that the peer assumes complete once it has the response. A call in Handler.Detached is
-// early enough even if the detach, end and close arrived together. release may be called from any goroutine, and more
-// than once.
+// HoldEnd delays the response to the peer's end of this session, and to the peer's close of the connection, until release is
+// called. Use HoldEnd for cleanup that must be complete when the peer receives the response. A call in Handler.Detached is early
+// enough even if the detach, end and close arrived together. release may be called from any goroutine, and more than once.
 //
-// A close is delayed by at most half of Config.CloseTimeout, and not at all once Run's context is done. A locally
-// initiated end or close is never delayed.
+// A close is delayed by at most half of Config.CloseTimeout, and not at all once Run's context is done. A locally initiated end
+// or close is never delayed.
 func (s *Session) HoldEnd() (release func()) {
 	c := s.conn
 	c.mu.Lock()
@@ -155,8 +155,8 @@ func (s *Session) respondToEndLocked() {
 
 // resetIfCloseIgnored makes the socket end with a TCP reset if the peer has not answered amqp:connection:forced.
 //
-// Python Proton stops reading at that error, and reconnects only when a write fails. After a reset, its next heartbeat does. After
-// an orderly shutdown, only the second one would.
+// Python Proton stops reading at that error, and reconnects only when a write fails. After a reset, Proton's next heartbeat
+// fails. After an orderly shutdown, only the second heartbeat would fail.
 func (c *Conn) resetIfCloseIgnored() {
 	c.mu.Lock()
 	isIgnored := c.closing.isForcedAndUnansweredLocked()
@@ -166,8 +166,8 @@ func (c *Conn) resetIfCloseIgnored() {
 	}
 }
 
-// IsClosing reports whether either side has begun to close the connection, or the peer has closed its socket. It does not wait
-// for the reader, which may still be handling what the peer sent before, as it is after this process was frozen.
+// IsClosing reports whether either side has begun to close the connection, or the peer has closed the socket. IsClosing checks
+// the socket directly, because the reader may still be handling earlier frames, for example after this process was frozen.
 func (c *Conn) IsClosing() bool {
 	c.mu.Lock()
 	ended := c.closing.received || c.closing.hasBegunLocked()
@@ -179,8 +179,8 @@ func (c *Conn) IsClosing() bool {
 	return ended || (socket != nil && socketPeerClosed(socket))
 }
 
-// OmitClose makes the connection end without a close frame, for a peer that crashes on one. That violates 2.4.3, and the
-// peer does not learn the error.
+// OmitClose makes the connection end without a close frame, for a peer that would crash on that frame. This violates 2.4.3, and
+// the peer does not learn the error.
 func (c *Conn) OmitClose() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -192,12 +192,11 @@ type closeWait uint8
 
 const (
 	closeWaitNone    closeWait = iota
-	closeWaitHandler           // the Handler has not yet seen the links that the peer's close ended
+	closeWaitHandler           // the Handler has not yet been notified of the links that the peer's close ended
 	closeWaitHolds
 )
 
-// awaitWriter waits for the writer to send the last frame or fail. The reader has finished and dispatched all its
-// events.
+// awaitWriter waits for the writer to send the last frame or fail. The reader must have finished and dispatched all events.
 func (c *Conn) awaitWriter(ctx context.Context) {
 	c.advanceCloseWait(closeWaitHandler, closeWaitHolds)
 	select {

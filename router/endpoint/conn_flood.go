@@ -8,27 +8,28 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// floodLimiter is a token bucket for unproductive frames: empty frames, flows with no transfer in either direction
-// since the previous flow, dispositions that match no delivery, and frames discarded after an error. Begin and attach
-// also count, because they cost the receiver more than the sender. Transfers are already bounded by windows and credit.
+// floodLimiter keeps a peer from monopolizing a core with frames that move no message. It is a token bucket for unproductive
+// frames: empty frames, flows with no transfer in either direction since the previous flow, dispositions that match no delivery,
+// and frames discarded after an error. Begin and attach also count, because these frames cost the receiver more than the sender.
+// Transfers are already bounded by windows and credit.
 //
-// A peer that exceeds the rate is read more slowly, so that it cannot monopolize a core, and is eventually
-// disconnected.
+// A peer that exceeds the rate is read more slowly, and is eventually disconnected. For example, a peer that sends 10,000 empty
+// frames per second uses up floodBurst in 4 s, is then throttled to 5,000 frames per second, and is disconnected 30 s later.
 type floodLimiter struct {
-	bucket         *rate.Limiter // nil until the first such frame
+	bucket         *rate.Limiter // nil until the first unproductive frame
 	throttledSince time.Time     // zero if not throttled
 }
 
 const (
 	floodBurst = 20_000
 	floodRate  = 5_000 // frames per second
-	// requestBytes is how many bytes of an attach count as a further request: its selector must be parsed.
+	// An attach counts as a further request for every requestBytes bytes, because the attach's selector must be parsed.
 	requestBytes = 512
-	// A peer can ask for a flood of heartbeats. At intervals below frequentHeartbeats, each counts against its user as
-	// heartbeatCost frames.
+	// A peer can request a flood of heartbeats by advertising a short idle timeout. If the heartbeat interval is below
+	// frequentHeartbeats, each heartbeat counts as heartbeatCost frames against the user's Overhead rate.
 	frequentHeartbeats = 500 * time.Millisecond
 	heartbeatCost      = 10
-	// floodTimeout is how long a peer may be throttled before it is disconnected.
+	// floodTimeout is how long a peer may be throttled before being disconnected.
 	floodTimeout = 30 * time.Second
 )
 
@@ -57,13 +58,14 @@ func (rd *reader) limitFlood() {
 	frames := rd.unproductiveFrames
 	rd.unproductiveFrames = 0
 	idle := frames == 0 && rd.requests.Load() == 0
-	// The clients behind a trunk are limited where they connect. Slowing the trunk would let one of them stall all.
+	// The clients behind a trunk are limited by the router that they connect to. Throttling the trunk would let a single client
+	// stall all the others.
 	if idle || c.cfg.Internal || c.cfg.Trunk {
 		return
 	}
 	wait, expired := rd.flood.spend(frames, time.Now())
 	if requests := rd.requests.Swap(0); c.charges.account != nil {
-		// More connections must not buy a user more time.
+		// Also apply the user's rate limit, so that opening more connections does not buy the user more CPU time.
 		wait = max(wait, c.charges.account.Overhead.Reserve(uint64(frames)+uint64(requests)*c.cfg.RequestCost))
 	}
 	if expired {
@@ -77,7 +79,7 @@ func (rd *reader) limitFlood() {
 	if wait <= 0 {
 		return
 	}
-	c.batch.Flush() // the connections in it must not wait for this one
+	c.batch.Flush() // the writers in the batch must not wait while this reader sleeps
 	select {
 	case <-time.After(wait):
 		rd.lastFrame = time.Now() // time spent paused does not count as idle
@@ -86,18 +88,19 @@ func (rd *reader) limitFlood() {
 	}
 }
 
-// CountRequest records work for the peer that costs about as much as an attach, and that moves no message. See
-// Config.RequestCost. It is safe for concurrent use.
+// CountRequest records work for the peer that moves no message and costs about as much as an attach. See Config.RequestCost.
+// CountRequest is safe for concurrent use.
 func (c *Conn) CountRequest() { c.rd.requests.Add(1) }
 
-// dispositionWork measures what one disposition costs beyond its own bytes. A range can name every unsettled delivery
-// again and again, and its state is copied for each of them.
+// dispositionWork measures the cost of processing a disposition, which can far exceed the size of the frame. A peer can name all
+// unsettled deliveries in a single range, over and over, and the state is copied for each delivery. For example, a disposition
+// that repeats a small state for 1,600 deliveries counts as 100 unproductive frames.
 type dispositionWork struct {
 	deliveries int
-	repeats    int // deliveries that it neither settled nor gave their first state
+	repeats    int // deliveries that the disposition neither settled nor gave a first state
 }
 
-// What counts as one unproductive frame.
+// The amounts of dispositionWork that each count as one unproductive frame.
 const (
 	repeatsPerFrame    = 16
 	stateBytesPerFrame = 1 << 10
@@ -116,6 +119,7 @@ func (w *dispositionWork) frames(state amqp.DeliveryState) int {
 		return 0
 	}
 	framesPerCopy := int(amqp.StateFootprint(state) / stateBytesPerFrame)
-	// The reader sleeps for what it is charged, and must not miss its idle timeout because of one frame.
+	// Cap the charge, because the reader sleeps in proportion to the charge, and a single frame must not make the reader miss the
+	// idle timeout.
 	return min(w.repeats/repeatsPerFrame+(w.deliveries-1)*framesPerCopy, floodBurst)
 }

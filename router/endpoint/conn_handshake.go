@@ -12,7 +12,8 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// startHandshakeTimeout gives the peer Config.HandshakeTimeout from now, unless ctx has aborted the handshake.
+// startHandshakeTimeout sets the socket's deadline to Config.HandshakeTimeout from now. If ctx is done, it aborts the handshake
+// instead.
 func (c *Conn) startHandshakeTimeout(ctx context.Context) {
 	c.rd.handshakeDeadline = time.Now().Add(c.cfg.HandshakeTimeout)
 	_ = c.socket.SetDeadline(c.rd.handshakeDeadline)
@@ -76,7 +77,8 @@ func (c *Conn) startTLS() error {
 	t := tls.Server(WithPrefix(c.socket, buffered), c.cfg.TLS)
 	if err := t.Handshake(); err != nil {
 		if _, isCertificateError := errors.AsType[*tls.CertificateVerificationError](err); isCertificateError {
-			// The decoded chain can be 75 times as large as what the peer sent, and must not stay while the socket lingers.
+			// The error refers to the decoded certificate chain, which can be 75 times as large as what the peer sent. Keep only
+			// the text, so that the chain is freed while the socket lingers.
 			err = errors.New(err.Error())
 		}
 		return fmt.Errorf("%w: TLS: %w", ErrHandshake, err)
@@ -137,7 +139,7 @@ func (c *Conn) negotiateClient() error {
 	return c.exchangeHeader(amqp.HeaderAMQP)
 }
 
-// exchangeHeader sends a protocol header and expects the same one in return.
+// exchangeHeader sends a protocol header and expects the same header in return.
 func (c *Conn) exchangeHeader(want amqp.ProtocolHeader) error {
 	if err := c.writeHandshake(want.Append(nil)); err != nil {
 		return err
@@ -152,7 +154,7 @@ func (c *Conn) exchangeHeader(want amqp.ProtocolHeader) error {
 	return nil
 }
 
-// writeHandshake writes b before the writer has started. It ignores a peer that has closed its socket, so that frames
+// writeHandshake writes b before the writer has started. It ignores the error if the peer has closed the socket, so that frames
 // already received are still processed.
 func (c *Conn) writeHandshake(b []byte) error {
 	if _, err := c.nc.Write(b); err != nil && !closedByPeer(err) {
@@ -163,7 +165,7 @@ func (c *Conn) writeHandshake(b []byte) error {
 
 var errNoHeader = errors.New("not AMQP")
 
-// readHeader reads a protocol header. The error wraps errNoHeader if the bytes are not one.
+// readHeader reads a protocol header. The error wraps errNoHeader if the bytes are not a protocol header.
 func (rd *reader) readHeader() (amqp.ProtocolHeader, error) {
 	for rd.w-rd.r < amqp.ProtocolHeaderSize {
 		if err := rd.fillHandshake(); err != nil {

@@ -2,11 +2,12 @@ package endpoint
 
 import "github.com/posthouse/posthouse/router/common/account"
 
-// deliveryRecords accounts for the records of a connection's deliveries, and recycles them. It is guarded by Conn.mu.
+// deliveryRecords accounts for a connection's delivery records (inDelivery and outDelivery), and recycles the records. It is
+// guarded by Conn.mu.
 type deliveryRecords struct {
-	outInUse     int // outDelivery records
-	bytesDelta   int // change in their memory not yet applied to the Budget
-	count        int // charged records, including those in bytesDelta
+	outInUse     int // number of outDelivery records in use
+	bytesDelta   int // change in the records' memory that is not yet applied to the Budget
+	count        int // number of charged records, including the change in bytesDelta
 	freeIn       freeList[inDelivery]
 	freeOut      freeList[outDelivery]
 	freePrefixes freeList[Message]
@@ -33,12 +34,12 @@ func (r *deliveryRecords) closeLocked() {
 	r.freePrefixes.close()
 }
 
-// recordSize is the number of bytes charged to the Budget per delivery record, including its table slot and the
-// Handler's state. A peer may never settle, and for small messages the record outweighs the payload.
+// recordSize is the number of bytes charged to the Budget per delivery record, including the table slot and the Handler's state.
+// Records are charged because a peer may never settle, and for small messages the record is larger than the payload.
 const recordSize = 256
 
-// recordChargeStep is how many bytes of records a connection accumulates before it updates the Budget, which avoids
-// contention on every message. It bounds the Budget's error per connection.
+// recordChargeStep is how many bytes of records a connection accumulates before updating the Budget, which avoids contention on
+// every message. The Budget is therefore off by less than this amount per connection.
 const recordChargeStep = 16 << 10
 
 // chargeRecordsLocked charges n delivery records. A negative n releases them.
@@ -46,14 +47,15 @@ func (c *Conn) chargeRecordsLocked(n int) {
 	c.records.bytesDelta += n * recordSize
 	c.records.count += n
 	isFullStep := c.records.bytesDelta >= recordChargeStep || c.records.bytesDelta <= -recordChargeStep
-	// Otherwise each idle connection could stay charged with part of a step.
+	// Also flush when the last record is released. Otherwise each idle connection could stay charged with part of a step.
 	wasLast := c.records.count == 0 && c.records.bytesDelta != 0
 	if isFullStep || wasLast {
 		c.flushRecordChargeLocked()
 	}
 }
 
-// chargeDispositionsLocked charges the dispositions that pile up while the peer does not read. Each may hold an error.
+// chargeDispositionsLocked charges the pending dispositions that accumulate while the peer does not read. Each range counts as
+// several records, because the range's state may hold an error.
 func (s *Session) chargeDispositionsLocked() {
 	const (
 		uncharged   = 2

@@ -8,31 +8,31 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// loginResult is who the peer is. The reader sets it during the handshake, and then it is immutable.
+// loginResult identifies the peer. The reader sets the fields during the handshake, after which they never change.
 type loginResult struct {
 	identity  string
-	mechanism string // of SASL
+	mechanism string // the SASL mechanism
 }
 
-// openState is the exchange of open frames (2.4.1). It is guarded by Conn.mu.
+// openState tracks the exchange of open frames (2.4.1). It is guarded by Conn.mu.
 type openState struct {
 	local    *amqp.Open
 	remote   *amqp.Open // nil until received
 	deferred bool       // a server's open waits until Handler.Opened has returned
-	refused  bool       // a server has closed the connection while its open was deferred
+	refused  bool       // a server closed the connection while the open was still deferred
 	sent     bool
 }
 
 // extendLocked adds properties and offered capabilities to the local open.
 func (o *openState) extendLocked(properties map[amqp.Symbol]any, offered []amqp.Symbol) {
-	all := map[amqp.Symbol]any{} // Config.Properties may be shared
+	all := map[amqp.Symbol]any{} // copy, because other connections may share Config.Properties
 	maps.Copy(all, o.local.Properties)
 	maps.Copy(all, properties)
 	o.local.Properties = all
 	o.local.OfferedCapabilities = slices.Concat(o.local.OfferedCapabilities, offered)
 }
 
-// peerLimits is what the peer's open allows and demands. It is guarded by Conn.mu.
+// peerLimits holds the limits and the heartbeat interval that follow from the peer's open. It is guarded by Conn.mu.
 type peerLimits struct {
 	maxFrameSize      uint32 // limit for outgoing frames
 	maxAttachSize     uint32 // limit for outgoing attach frames, which cannot be split
@@ -48,7 +48,7 @@ func (c *Conn) ExtendOpen(properties map[amqp.Symbol]any, offered ...amqp.Symbol
 	c.opening.extendLocked(properties, offered)
 }
 
-// Remote returns the peer's open, or nil if it has not arrived. The caller must not modify it.
+// Remote returns the peer's open, or nil if the open has not arrived. The caller must not modify the result.
 func (c *Conn) Remote() *amqp.Open {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -8,12 +8,12 @@ import (
 // connProbe is the state of Conn.Probe. It is guarded by Conn.mu.
 type connProbe struct {
 	running   bool
-	heartbeat bool // the writer must write something
+	heartbeat bool // the writer must send a frame, if only a heartbeat
 }
 
-// Probe detects a peer whose host has silently gone, sooner than the idle timeout does. It sends an empty frame, which a
-// restarted host answers with a reset. On Linux, it also ends the connection as lost if TCP is still retransmitting after
-// timeout, and nothing has been acknowledged. A peer that is only paused, or does not read, is not affected.
+// Probe detects a peer whose host has silently disappeared, sooner than the idle timeout does. It sends an empty frame, which a
+// restarted host answers with a TCP reset. On Linux, Probe also ends the connection as lost if TCP is still retransmitting after
+// timeout and nothing has been acknowledged. A peer that is only paused, or does not read, is not affected.
 //
 // Probe does not block, and does nothing while an earlier probe is running.
 func (c *Conn) Probe(timeout time.Duration) {

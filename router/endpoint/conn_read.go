@@ -17,7 +17,7 @@ type reader struct {
 	c            *Conn
 	chunk        *chunk
 	r, w         int    // chunk.b[r:w] is read but not yet processed
-	bufferCharge uint64 // bytes of account.Buffers for a large chunk
+	bufferCharge uint64 // bytes charged to account.Buffers for a large chunk
 
 	smallReads         int // consecutive small reads; -1 after a read that filled the buffer
 	handshakeDeadline  time.Time
@@ -29,19 +29,19 @@ type reader struct {
 	discardInput       bool     // framing is lost or the peer floods; all input is discarded
 	pause              bool     // the next frame cannot be processed yet
 	refusing           bool     // refuse deliveries instead of pausing for memory
-	pausedSession      *Session // paused until this session's Streams drain; otherwise nil
-	pendingLink        *link    // paused until the Handler responds to this link's attach; guarded by Conn.mu
+	pausedSession      *Session // the session whose Streams must drain before the reader resumes, or nil
+	pendingLink        *link    // the link whose attach the Handler must answer first; guarded by Conn.mu
 	flood              floodLimiter
 	unproductiveFrames int           // not yet charged to flood
 	requests           atomic.Uint32 // see Conn.CountRequest
 
-	// The transfer frame that waits for memory.
+	// next is the transfer frame that waits for memory.
 	next         nextFrame
-	waitingLink  *Receiver // its link, or nil if no frame waits; guarded by Conn.mu
+	waitingLink  *Receiver // the link of next, or nil if no frame waits; guarded by Conn.mu
 	waitingSince time.Time
 	place        time.Time // see nextFrame.place
 
-	bytes   uint64 // not yet added to Conn.stats
+	bytes   uint64 // bytes read but not yet added to Conn.stats
 	reads   uint64 // see Delivery.Read
 	stretch uint64 // see markMore
 
@@ -65,7 +65,7 @@ func (rd *reader) begin() { rd.chunk = newChunk(smallChunk) }
 func (rd *reader) end() {
 	rd.chunk.release()
 	rd.releaseBufferCharge()
-	// A pinned link keeps the connection in memory, but must not keep its buffers and its other links.
+	// A pinned link keeps the Conn in memory, but must not keep the connection's buffers and other links.
 	c := rd.c
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -116,7 +116,7 @@ func (rd *reader) awaitAttachResponse() {
 		select {
 		case <-c.closing.stop:
 		case <-c.interrupt:
-		case <-time.After(time.Second): // the session may have ended instead
+		case <-time.After(time.Second): // recheck, in case the session has ended instead
 		}
 		c.mu.Lock()
 	}
@@ -126,12 +126,12 @@ func (rd *reader) awaitAttachResponse() {
 // maxEventsPerLock ends a batch of frames early, because each disposition can queue an event for every unsettled delivery.
 const maxEventsPerLock = 4096
 
-// maxBatchDelay is how long the reader defers waking writers while it has more frames. Each wake-up costs a write here, and a read
-// at the next hop.
+// maxBatchDelay is how long the reader may defer waking writers while more frames are buffered. Deferring pays off because each
+// wake-up costs a write here and a read at the next hop.
 const maxBatchDelay = time.Millisecond
 
-// processFrames processes all complete buffered frames and dispatches their events. It returns false if the reader
-// should stop.
+// processFrames processes all complete buffered frames and dispatches the resulting events. It returns false if the reader should
+// stop.
 func (rd *reader) processFrames() bool {
 	c := rd.c
 	flushed := time.Now()
@@ -140,7 +140,7 @@ func (rd *reader) processFrames() bool {
 		n := 0
 		batch := maxFramesPerLock
 		if !rd.opened && !c.isClient {
-			batch = 1 // Handler.Opened decides who pays for the frames behind the open
+			batch = 1 // Stop after the open, because Handler.Opened decides which user is charged for the following frames.
 		}
 		full := false
 		for !full && !rd.discardInput && !c.closing.received && !c.closing.dead && rd.nextLocked() {
@@ -159,7 +159,8 @@ func (rd *reader) processFrames() bool {
 
 		c.handleEvents()
 		if n > 0 {
-			rd.lastFrame = time.Now() // after the Handler calls, during which the peer's frames wait unread
+			// Time spent in the Handler does not count as idle, because the peer's frames wait unread meanwhile.
+			rd.lastFrame = time.Now()
 		}
 		moreFrames := full && !done
 		overdue := rd.lastFrame.Sub(flushed) >= maxBatchDelay
@@ -234,7 +235,7 @@ func (rd *reader) fill() bool {
 		rd.lastFrame = time.Now() // on a slow link, one large frame can take longer than the idle timeout
 	}
 	if err == nil || n > 0 {
-		return true // the next Read repeats an error that came with data
+		return true // if an error came with the data, the next Read repeats the error
 	}
 	if errors.Is(err, os.ErrDeadlineExceeded) && rd.handleDeadline() {
 		return true
@@ -290,12 +291,12 @@ func (rd *reader) prepareBuffer() bool {
 	return true
 }
 
-// trimInterval is the number of consecutive small reads between trims of the connection's caches. A connection that
-// only sends has nothing but small reads, so a trim spares objects in recent use. An idle connection is trimmed through
-// its heartbeats.
+// trimInterval is the number of consecutive small reads between trims of the connection's caches. A periodic trim spares objects
+// in recent use, because a busy connection that only sends also has nothing but small reads. On an idle connection, the peer's
+// heartbeats are the small reads that trigger the trim.
 const trimInterval = 16
 
-// trim frees cached objects that were not used recently, or all of them.
+// trim frees the cached objects that were not used recently. If all is set, it frees every cached object.
 func (rd *reader) trim(all bool) {
 	c := rd.c
 	c.mu.Lock()
@@ -320,8 +321,8 @@ func (rd *reader) noteReadSize(n int) {
 	}
 }
 
-// armDeadline sets the read deadline to the handshake deadline or the idle timeout. To save calls it leaves a deadline
-// that is early by less than an eighth of the timeout; handleDeadline checks the clock again.
+// armDeadline sets the read deadline to the handshake deadline or the idle timeout. To save calls, it keeps an existing deadline
+// that is early by less than an eighth of the timeout. That is safe because handleDeadline checks the clock again.
 func (rd *reader) armDeadline() {
 	c := rd.c
 	until := rd.handshakeDeadline
@@ -369,7 +370,7 @@ func (rd *reader) handleDeadline() bool {
 	return true
 }
 
-// interruptReaderLocked wakes the reader from a socket read or a pause, so that it dispatches queued events.
+// interruptReaderLocked wakes the reader from a socket read or a pause, so that queued events are dispatched.
 func (c *Conn) interruptReaderLocked() {
 	tick.Wake(c.interrupt)
 	if !c.closing.needed && !c.closing.sent {

@@ -16,7 +16,7 @@ func (c *Conn) receiveLocked(f amqp.Frame) bool {
 	code, err := amqp.PerformativeCode(f.Body)
 	switch {
 	case c.closing.discarding:
-		// 2.4.6, DISCARDING: only the peer's close matters, even a malformed one.
+		// 2.4.6, DISCARDING: ignore every frame but the peer's close, which counts even if malformed.
 		if err == nil && code == amqp.CodeClose {
 			c.receiveCloseLocked(f)
 		}
@@ -168,7 +168,7 @@ func (c *Conn) receiveBeginLocked(f amqp.Frame) {
 	}
 	refusal := s.chargeBeginLocked(f, &b)
 	if c.closing.discarding {
-		return // not even a refused session fits
+		return // the account had no room even for a refused session
 	}
 	if n := int(f.Channel) + 1; n > len(c.sessions.byRemoteChannel) {
 		c.sessions.byRemoteChannel = append(c.sessions.byRemoteChannel, make([]*Session, n-len(c.sessions.byRemoteChannel))...)
@@ -223,7 +223,7 @@ func (c *Conn) newSessionLocked() *Session {
 		conn:           c,
 		localChannel:   uint16(i),
 		incomingWindow: incomingWindow{slack: c.cfg.SessionWindow}, // allows pipelined transfers until the begin is sent
-		// The peer's begin may lower handleMax, and sets remoteWindow.
+		// The peer's begin may lower handleMax, and will set remoteWindow.
 		handleMax: c.cfg.HandleMax,
 	}
 	c.sessions.byLocalChannel[i] = s

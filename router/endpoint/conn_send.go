@@ -9,7 +9,7 @@ import (
 	"github.com/posthouse/posthouse/router/common/queue"
 )
 
-// sendQueue is what waits for the writer. It is guarded by Conn.mu.
+// sendQueue holds the pending work of the writer. It is guarded by Conn.mu.
 type sendQueue struct {
 	encoded     *Message             // frames that Send has encoded (sender_encode.go); nil if there are none
 	dirty       queue.FIFO[*Session] // sessions with frames to write
@@ -19,11 +19,11 @@ type sendQueue struct {
 	queuedBytes int64          // see Stats.QueuedBytes
 }
 
-// hasQueuedFramesLocked reports whether any session or sender waits for the writer to encode its frames.
+// hasQueuedFramesLocked reports whether any session or sender has frames for the writer to encode.
 func (q *sendQueue) hasQueuedFramesLocked() bool { return q.dirty.Len() > 0 || q.ready.len() > 0 }
 
-// takeUnblockedLocked removes and returns the sources that can resume. The caller resumes them after unlocking, because
-// they may lock other connections.
+// takeUnblockedLocked removes and returns the stream sources that can resume. The caller must resume the sources after unlocking,
+// because a source may lock other connections.
 func (q *sendQueue) takeUnblockedLocked() []streamSource {
 	unblocked := q.unblocked
 	q.unblocked = nil
@@ -66,7 +66,7 @@ func (w *writer) appendFramesLocked() {
 		}
 	}
 	if c.opening.remote == nil && !c.closing.needed {
-		return // 2.4.2 allows pipelining, but only within limits that are not known yet
+		return // 2.4.2 allows pipelining, but the peer's limits are not known yet
 	}
 	if m := c.out.encoded; m != nil {
 		c.out.encoded = nil
@@ -102,7 +102,7 @@ func (w *writer) full() bool {
 	return len(w.buf) >= maxWriteBuffered || w.pieceBytes >= maxWritePieces
 }
 
-// frameLocked appends a frame. If the frame exceeds the size limit, it appends nothing and returns false.
+// frameLocked appends a frame. If the frame exceeds the size limit, frameLocked appends nothing and returns false.
 func (w *writer) frameLocked(channel uint16, p amqp.Performative) bool {
 	at := len(w.buf)
 	w.buf = amqp.AppendFrame(w.buf, channel, p)
@@ -118,11 +118,11 @@ func (w *writer) frameLocked(channel uint16, p amqp.Performative) bool {
 	return true
 }
 
-// PropEstablishmentFailed is the open property that announces a close. Without it, Qpid JMS takes a refused
-// connection for one that worked and was lost, and tries the same server first again.
+// PropEstablishmentFailed is the open property that announces that a close will follow. Without the property, Qpid JMS treats a
+// refused connection as established and then lost, and retries the same server first.
 const PropEstablishmentFailed amqp.Symbol = "amqp:connection-establishment-failed"
 
-// openLocked appends the open, and reports whether it fits into a frame.
+// openLocked appends the open. It returns false if the open does not fit in a frame.
 func (w *writer) openLocked() bool {
 	c := w.c
 	if c.opening.refused {
@@ -132,7 +132,8 @@ func (w *writer) openLocked() bool {
 		if w.frameLocked(0, &refusal) {
 			return true
 		}
-		// The peer needs the error in the close more than the announcement.
+		// The open does not fit with PropEstablishmentFailed. Omit the property, so that the peer still gets the error in the
+		// close.
 	}
 	return w.frameLocked(0, c.opening.local)
 }
@@ -160,7 +161,7 @@ func shortenError(e *amqp.Error) *amqp.Error {
 	return short
 }
 
-// sessionLocked appends a session's pending control frames. It returns false if it stopped because the write is full.
+// sessionLocked appends a session's pending control frames. It returns false if the write filled up first.
 func (w *writer) sessionLocked(s *Session) bool {
 	if s.endSent {
 		return true
@@ -182,7 +183,7 @@ func (w *writer) sessionLocked(s *Session) bool {
 		return true
 	}
 	if s.endRcvd && !s.needEnd {
-		return true // the response to the peer's end is being held
+		return true // the response to the peer's end is delayed; see respondToEndLocked
 	}
 	for s.dirtyLinks.Len() > 0 && !s.needEnd {
 		if w.full() {
@@ -228,7 +229,7 @@ func (w *writer) beginLocked(s *Session) {
 // outgoingWindow is the advertised outgoing-window. Only the peer's incoming window limits sending.
 const outgoingWindow = 1<<31 - 1
 
-// dispositionsLocked appends pending dispositions. It returns false if it stopped because the write is full.
+// dispositionsLocked appends pending dispositions. It returns false if the write filled up first.
 func (w *writer) dispositionsLocked(s *Session, pending *dispositionRanges, role amqp.Role) bool {
 	for !pending.empty() {
 		if w.full() {
@@ -278,8 +279,9 @@ func (w *writer) linkLocked(l *link) {
 	if l.snd != nil {
 		l.snd.finishDrainLocked()
 	}
-	// Peers disagree on whether a delivery counts at its first frame or its last, so no delivery-count is right between
-	// the two. Proton takes ours for a drain, and never grants credit again. transferLocked appends the flow instead.
+	// Do not send a flow in the middle of a delivery. Peers disagree on whether a delivery counts at the first frame or the last,
+	// so no delivery-count is right in between. Proton mistakes our count for a drain, and never grants credit again.
+	// transferLocked appends the flow after the last frame instead.
 	withinDelivery := l.snd != nil && l.snd.withinDeliveryLocked()
 	if l.needFlow && l.remote != nil && l.usableLocked() && !withinDelivery {
 		w.linkFlowLocked(l)
@@ -298,7 +300,7 @@ func (w *writer) linkLocked(l *link) {
 	}
 }
 
-// startFlowLocked initializes w.flow with the session's fields. Every flow renews the incoming window unless it is
+// startFlowLocked initializes w.flow with the session's fields. Every flow renews the incoming window, unless the session is
 // under backpressure.
 func (w *writer) startFlowLocked(s *Session) {
 	s.needFlow = false
@@ -329,7 +331,7 @@ func (w *writer) linkFlowLocked(l *link) {
 		switch {
 		case s.conn.cfg.Trunk && r.heldBack.Load() > 0, r.paused && r.unsettled.n > 0 && !r.cur.open:
 			f.LinkCredit.Value = 0
-		case r.paused: // a delivery that is still arriving has not used its credit yet
+		case r.paused: // leave credit for a delivery that is still arriving
 			f.LinkCredit.Value = min(f.LinkCredit.Value, 1)
 		}
 		f.Available = amqp.Some(r.available)
@@ -353,7 +355,7 @@ func (w *writer) linkFlowLocked(l *link) {
 	f.Properties = nil
 }
 
-// withinDeliveryLocked reports whether some frames of a delivery are written, but not its last.
+// withinDeliveryLocked reports whether some frames of a delivery are written, but not the last frame.
 func (s *Sender) withinDeliveryLocked() bool {
 	return s.queue.Len() > 0 && s.queue.Front().started
 }

@@ -14,7 +14,7 @@ func (w *writer) transferLocked(snd *Sender) {
 	}
 	s := snd.session
 	if s.remoteWindow == 0 {
-		snd.scheduleLocked() // moves it to the session's blocked list
+		snd.scheduleLocked() // moves the sender to the session's blocked list
 		return
 	}
 	d := snd.queue.Front()
@@ -31,7 +31,8 @@ func (w *writer) transferLocked(snd *Sender) {
 	if last {
 		w.finishLocked(snd, d)
 		if snd.needFlow {
-			// The flow has waited for this frame; see linkLocked. The next delivery may start within this write.
+			// linkLocked postponed the flow until the end of this delivery. Append the flow here, because the next delivery may
+			// start within this write.
 			w.linkFlowLocked(&snd.link)
 		}
 	}
@@ -39,7 +40,7 @@ func (w *writer) transferLocked(snd *Sender) {
 	snd.scheduleLocked()
 }
 
-// appendTransferLocked appends one frame with as much payload as fits, and reports whether it is the delivery's last.
+// appendTransferLocked appends one frame with as much payload as fits, and reports whether the frame ends the delivery.
 func (w *writer) appendTransferLocked(snd *Sender, d *outDelivery, first bool) (last bool) {
 	c := w.c
 	t := &w.transfer
@@ -105,24 +106,24 @@ func (w *writer) payloadLocked(snd *Sender, d *outDelivery, n int) {
 	}
 }
 
-// addPayloadLocked adds b to the pending write without copying it under the lock. It takes over one reference to m.
+// addPayloadLocked adds b to the pending write, without copying b while Conn.mu is held. It takes over a reference to m.
 func (w *writer) addPayloadLocked(b []byte, m *Message) {
 	if n := len(b); n < minPieceSize {
 		w.addCopyLocked(b, m)
 	} else {
-		w.c.cfg.Budget.Hold(m) // the write may block
+		w.c.cfg.Budget.Hold(m) // charge this connection's user, because the write may block
 		w.pieces = append(w.pieces, piece{at: len(w.buf), b: b, message: m})
 		w.pieceBytes += n
 	}
 }
 
-// addCopyLocked reserves space in buf, into which flush copies b. It takes over one reference to m.
+// addCopyLocked reserves space in buf, into which flush copies b. It takes over a reference to m.
 func (w *writer) addCopyLocked(b []byte, m *Message) {
 	w.copies = append(w.copies, piece{at: len(w.buf), b: b, message: m})
 	w.buf = slices.Grow(w.buf, len(b))[:len(w.buf)+len(b)]
 }
 
-// finishLocked dequeues a delivery after its last frame, and consumes its credit.
+// finishLocked dequeues a delivery whose last frame has been appended, and consumes link credit.
 func (w *writer) finishLocked(snd *Sender, d *outDelivery) {
 	snd.queue.Pop()
 	w.c.out.queued--

@@ -6,13 +6,13 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// sessionTable holds the sessions of a connection, and counts their links. It is guarded by Conn.mu.
+// sessionTable holds the sessions of a connection, and counts the links of all sessions. It is guarded by Conn.mu.
 type sessionTable struct {
 	byRemoteChannel []*Session
 	byLocalChannel  []*Session
 	links           int
 	refusedLinks    int // links refused by refuseLocked that the peer has not detached; included in links
-	peakLinks       int // the most links that have been charged; see takeLinkLocked
+	peakLinks       int // the highest number of links charged so far; see takeLinkLocked
 }
 
 func (t *sessionTable) hasLinkLocked(match func(*link) bool) bool {
@@ -37,7 +37,7 @@ func (t *sessionTable) clearLocked() {
 	t.links = 0
 }
 
-// addStatsLocked adds the sessions, the links and their unsettled deliveries to st.
+// addStatsLocked adds the numbers of sessions, links and unsettled deliveries to st.
 func (t *sessionTable) addStatsLocked(st *Stats) {
 	st.Links = t.links
 	for _, s := range t.byLocalChannel {

@@ -8,13 +8,17 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// A single-threaded client neither reads nor sends heartbeats while its handler runs. Its kernel still answers TCP's
-// keepalives and window probes, and that tells it from a dead host. See Config.BusyTimeout.
+// A single-threaded client neither reads nor sends heartbeats while its message handler runs, so a busy client looks dead at the
+// AMQP level. The client's kernel still answers TCP keepalives and window probes, however, which distinguishes a busy client from
+// a dead host. See Config.BusyTimeout.
 //
-// TCP_USER_TIMEOUT was rejected for finding the dead host: it also ends a connection whose receive buffer stays full, as
-// that of a busy client with a deep prefetch does.
+// With an IdleTimeout of 60 s, TCP probes an idle connection every 15 s. After 60 s without a frame, the reader checks whether
+// the host still answers. If so, the reader checks again every 15 s, until the silence reaches BusyTimeout.
+//
+// TCP_USER_TIMEOUT is unsuitable for detecting the dead host, because that option also ends a connection whose receive buffer
+// stays full, as happens to a busy client with a large prefetch.
 
-// idleChecks is how often per IdleTimeout the host of a silent peer is probed, and the result is checked.
+// idleChecks is how many times per IdleTimeout the host of a silent peer is probed and the result is checked.
 const idleChecks = 4
 
 // probeHost makes TCP probe the peer's host while the connection is idle.
@@ -25,8 +29,9 @@ func (c *Conn) probeHost() {
 	}
 }
 
-// isBusy reports whether a peer that has done nothing for that long is still given time. Its host counts as dead if it
-// owes TCP an answer, and has given none for the tolerance.
+// isBusy reports whether a peer that has been inactive for the given duration counts as busy, and so gets more time. The peer is
+// not busy if Config.BusyTimeout has passed, or if the host is dead. A host counts as dead if a TCP probe or retransmission is
+// unanswered, and the host has acknowledged nothing within tolerance.
 func (c *Conn) isBusy(inactive, tolerance time.Duration) bool {
 	socket := rawSocket(c.socket)
 	return inactive < c.cfg.BusyTimeout && socket != nil && socketIsResponsive(socket, tolerance)
@@ -41,19 +46,19 @@ func (rd *reader) idleDeadline() time.Time {
 	return deadline
 }
 
-// checkSilenceLocked closes the connection of a peer that has exceeded the IdleTimeout (2.4.5), unless it is busy.
+// checkSilenceLocked closes the connection of a peer that has exceeded the IdleTimeout (2.4.5), unless the peer is busy.
 func (rd *reader) checkSilenceLocked(now time.Time) {
 	c := rd.c
 	silence := now.Sub(rd.lastFrame)
-	// The peer's next heartbeat was due after half of the timeout. If it is missing because the host died, the host has
-	// been dead for the other half.
+	// The peer's next heartbeat was due after half of the timeout. If the heartbeat is missing because the host died, the host
+	// has been dead for at least the other half, so use that half as the tolerance.
 	if c.isBusy(silence, c.cfg.IdleTimeout/2) {
 		rd.busyUntil = now.Add(min(c.cfg.IdleTimeout/idleChecks, c.cfg.BusyTimeout-silence))
 		return
 	}
 	condition := amqp.ErrCondResourceLimitExceeded
 	if c.cfg.BusyTimeout > 0 {
-		condition = amqp.ErrCondConnectionForced // after any other, Proton and rhea do not reconnect
+		condition = amqp.ErrCondConnectionForced // Proton and rhea do not reconnect after any other condition.
 	}
 	err := amqp.Errorf(condition, "local-idle-timeout expired: no frame for %v; send heartbeats also during long jobs",
 		silence.Round(time.Millisecond))

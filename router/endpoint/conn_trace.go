@@ -10,9 +10,9 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// A Trace captures the frames of a connection, from [Conn.Trace] until Close. It never slows the connection down: when
-// its buffer is full, frames are dropped and counted. SASL frames are never captured. Its methods are safe for
-// concurrent use.
+// A Trace captures the frames of a connection, from [Conn.Trace] until Close. A Trace never slows the connection down: when the
+// buffer is full, frames are dropped and counted. SASL frames are never captured. The methods of Trace are safe for concurrent
+// use.
 type Trace struct {
 	conn    *Conn
 	payload int
@@ -23,19 +23,19 @@ type Trace struct {
 	size     int // bytes held by frames
 	dropped  uint64
 	ended    bool
-	transfer amqp.Transfer // scratch
+	transfer amqp.Transfer // scratch space for decoding
 }
 
-// A TracedFrame is a captured frame. Its slices belong to the caller of [Trace.Next].
+// A TracedFrame is a captured frame. The caller of [Trace.Next] owns Body and Head.
 type TracedFrame struct {
 	Time    time.Time
 	Sent    bool // false if received
 	Channel uint16
-	Size    int    // of the whole frame, in bytes
+	Size    int    // size of the whole frame, in bytes
 	Body    []byte // the encoded performative; empty for a heartbeat
 	Payload int    // payload size in bytes
 	Head    []byte // the first bytes of the payload
-	Dropped uint64 // frames dropped just before this one
+	Dropped uint64 // number of frames dropped just before this frame
 }
 
 // Limits of a Trace's buffer.
@@ -88,8 +88,8 @@ func (t *Trace) Close() {
 // Ready returns a channel that receives a value when Next may have something to return.
 func (t *Trace) Ready() <-chan struct{} { return t.ready }
 
-// Next removes and returns up to limit captured frames, without blocking. missed is the number of frames dropped after
-// the last one returned. ended reports that the connection has ended and no frames remain.
+// Next removes and returns up to limit captured frames, without blocking. dropped is the number of frames dropped after the last
+// returned frame. ended reports that the connection has ended and no frames remain.
 func (t *Trace) Next(limit int) (frames []TracedFrame, dropped uint64, ended bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -165,7 +165,7 @@ func (w *writer) trace(traces []*Trace) {
 	}
 }
 
-// add copies a frame into the buffer, or counts it as missed. body and extra are the frame's body, and are not
+// add copies a frame into the buffer, or counts the frame as dropped. body and extra together are the frame's body, and are not
 // retained.
 func (t *Trace) add(f TracedFrame, body []byte, extra [][]byte) {
 	t.mu.Lock()
@@ -197,6 +197,6 @@ func (t *Trace) payloadLocked(body []byte) []byte {
 		return nil
 	}
 	payload, _ := t.transfer.Decode(body)
-	t.transfer = amqp.Transfer{} // its tag aliases body
+	t.transfer = amqp.Transfer{} // the delivery-tag aliases body
 	return payload
 }

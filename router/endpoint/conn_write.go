@@ -28,14 +28,15 @@ type writer struct {
 	detach      amqp.Detach
 
 	lastWrite      time.Time
-	heartbeatDelay time.Duration // until the user has paid for the last heartbeat
+	heartbeatDelay time.Duration // minimum time to the next heartbeat, from the user's Overhead rate
 }
 
-// writerState is what other goroutines know of the writer. It is guarded by Conn.mu, but receiving from a channel needs no lock.
+// writerState is the part of the writer's state that other goroutines use. It is guarded by Conn.mu, but receiving from a channel
+// needs no lock.
 type writerState struct {
 	parked       bool          // the writer is waiting on wake
 	wakeDeferred bool          // a Batch will wake the writer
-	smallWrites  bool          // see writer.frugal
+	smallWrites  bool          // a copy of writer.smallWrites
 	wake         chan struct{} // wakes the parked writer
 	done         chan struct{} // closed when the writer has returned
 }
@@ -48,8 +49,8 @@ func (w *writerState) wakeLocked() {
 	}
 }
 
-// A piece is a payload slice that belongs at an offset of writer.buf. A large one is written in place, between two parts of
-// buf. For a small one buf has reserved space, into which flush copies it.
+// A piece is a payload slice that belongs at an offset of writer.buf. A large piece is written directly, between two parts of
+// buf. A small piece has space reserved in buf, into which flush copies the bytes.
 type piece struct {
 	at      int
 	b       []byte
@@ -109,7 +110,8 @@ func (w *writer) writePending() bool {
 		resumeSources(unblocked)
 		if pending {
 			if err := w.flush(); closedByPeer(err) {
-				// The peer may have written frames and closed the socket without reading. Let the reader process them.
+				// The peer may have written frames and closed the socket without reading. Give the reader time to process those
+				// frames.
 				time.AfterFunc(lingerTimeout, c.Abort)
 				return true
 			} else if err != nil {
@@ -125,13 +127,13 @@ func (w *writer) writePending() bool {
 	}
 }
 
-// closedByPeer reports whether a write failed because the peer closed its socket. Data that the peer sent before that
-// can still be read.
+// closedByPeer reports whether a write failed because the peer closed the socket. Data that the peer sent before closing can
+// still be read.
 func closedByPeer(err error) bool {
 	return errors.Is(err, syscall.EPIPE) || errors.Is(err, syscall.ECONNRESET)
 }
 
-// heartbeatTick is the period of an idle node's other wake-ups; see storage/tick.
+// heartbeatTick is the period at which an idle node wakes up for other work; see storage/tick.
 const heartbeatTick = 200 * time.Millisecond
 
 // heartbeatAfter returns how long after the last write a heartbeat is due, which is at most interval.
@@ -139,7 +141,7 @@ func (w *writer) heartbeatAfter(interval time.Duration) time.Duration {
 	if !w.c.cfg.Internal || interval < 2*heartbeatTick {
 		return interval
 	}
-	// Routers exchange heartbeats often, so send them a little early, when both nodes are awake anyway.
+	// Routers exchange heartbeats often, so send each heartbeat a little early, at a tick when both nodes are awake anyway.
 	return w.lastWrite.Add(interval).Truncate(heartbeatTick).Sub(w.lastWrite)
 }
 
@@ -170,7 +172,7 @@ func (w *writer) sleep(heartbeat *time.Timer) {
 	}
 }
 
-// flush writes the pending bytes and releases their messages. The caller holds no lock.
+// flush writes the pending bytes and releases the messages that the bytes came from. The caller holds no lock.
 func (w *writer) flush() error {
 	c := w.c
 	for _, e := range w.copies {
@@ -227,7 +229,7 @@ func (w *writer) flush() error {
 	return err
 }
 
-// setWriteDeadline sets the deadline for the next write. See writeProgress for how it is extended.
+// setWriteDeadline sets the deadline for the next write. See writeProgress for how the deadline is extended.
 func (c *Conn) setWriteDeadline() {
 	until := time.Now().Add(c.cfg.WriteTimeout)
 	c.mu.Lock()

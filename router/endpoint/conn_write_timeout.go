@@ -10,14 +10,18 @@ import (
 // minWriteRate is the rate, in bytes per second, that a peer must sustain to extend the write deadline.
 const minWriteRate = 1 << 10
 
-// writeProgress extends the deadline of a write while the peer acknowledges at least minWriteRate, because a slow link
-// can need minutes for one write. It measures acknowledged bytes rather than the progress of the write call: the kernel
-// accepts more data only after a third of the send buffer, possibly a MiB, has drained.
+// writeProgress extends the deadline of a write while the peer acknowledges at least minWriteRate, because a slow network can
+// need minutes for a single write. For example, 256 KiB take 128 s at 2 KiB per second. With the default WriteTimeout of 30 s,
+// checkWriteProgress runs every 5 s, and moves the deadline to 30 s ahead if the peer has acknowledged at least 5 KiB since the
+// previous check. If the peer falls short, the next check requires 10 KiB for the two intervals together.
 //
-// The socket buffer sizes therefore bound the duration of a write. The deadline is not extended while the Budget is
+// Progress is measured in acknowledged bytes, not in bytes accepted by the write call, because the kernel accepts more data only
+// after a third of the send buffer, possibly a MiB, has drained.
+//
+// Given the minimum rate, the socket buffer sizes bound the duration of a write. The deadline is not extended while the Budget is
 // exhausted.
 type writeProgress struct {
-	probe func() (bytes uint64, ok bool) // bytes that the peer has received; nil if unknown
+	probe func() (bytes uint64, ok bool) // returns the bytes that the peer has received; nil if unavailable
 
 	// Guarded by Conn.mu.
 	timer     *time.Timer
@@ -56,9 +60,9 @@ func belowTLS(nc net.Conn) net.Conn {
 	return nc
 }
 
-// BytesAcked returns the total number of bytes that the remote end of nc has acknowledged. It uses nc's own BytesAcked
-// method if there is one, and otherwise the TCP socket below nc. ok is false if the number is unavailable, as it is for
-// TCP on systems other than Linux.
+// BytesAcked returns the total number of bytes that the remote end of nc has acknowledged. It uses nc's own BytesAcked method if
+// nc has that method, and otherwise the TCP socket below nc. ok is false if the number is unavailable, for example for TCP on
+// systems other than Linux.
 func BytesAcked(nc net.Conn) (bytes uint64, ok bool) {
 	if s, ok := belowTLS(nc).(interface{ BytesAcked() (uint64, bool) }); ok {
 		return s.BytesAcked()
@@ -69,8 +73,8 @@ func BytesAcked(nc net.Conn) (bytes uint64, ok bool) {
 	return 0, false
 }
 
-// LimitUnsent limits the kernel's queue of unsent bytes for nc to 64 KiB, so that high-priority frames do not wait
-// behind it. It does nothing except for TCP on Linux. [Conn.Run] calls it if Config.Internal is set.
+// LimitUnsent limits the kernel's queue of unsent bytes for nc to 64 KiB, so that high-priority frames do not wait behind a long
+// queue. The limit works only for TCP on Linux. [Conn.Run] calls LimitUnsent if Config.Internal is set.
 func LimitUnsent(nc net.Conn) {
 	if socket := rawSocket(nc); socket != nil {
 		limitSocketUnsent(socket)
@@ -130,14 +134,16 @@ func (c *Conn) checkWriteProgress() {
 	p.timer.Reset(c.cfg.WriteTimeout / progressChecks)
 	now := time.Now()
 	isReading := p.sufficient(c.stats.Writes, bytes, now)
-	// The extension itself counts toward BusyTimeout. It needs no tolerance, because several checks fall within it.
+	// Add WriteTimeout to the inactive time, so that the extended deadline does not lie beyond BusyTimeout. A tolerance of zero
+	// is enough, because several checks fall within each extension, so a single failed check does not end the write.
 	isBusy := c.isBusy(now.Sub(p.lastTime)+c.cfg.WriteTimeout, 0)
 	if (isReading || isBusy) && !c.cfg.Budget.Exhausted() {
 		_ = c.nc.SetWriteDeadline(now.Add(c.cfg.WriteTimeout))
 	}
 }
 
-// sufficient reports whether the peer has sustained minWriteRate during this write since it last did.
+// sufficient reports whether the peer has averaged minWriteRate since the last sufficient progress of this write. The first call
+// for a new write only records the baseline, and returns false.
 func (p *writeProgress) sufficient(write, bytes uint64, now time.Time) bool {
 	if write != p.write {
 		p.write = write

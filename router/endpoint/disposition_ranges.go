@@ -7,9 +7,9 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// dispositionRanges holds a session's pending dispositions for one role. The ranges are sorted and disjoint, and
-// adjacent ones with the same state are merged. Each covers deliveries that the peer considers unsettled, so link
-// credit bounds their number.
+// dispositionRanges holds a session's pending dispositions for one role. The ranges are sorted and disjoint, and adjacent ranges
+// with the same state are merged: accepting deliveries 1, 2, 3 and 5 yields the ranges 1-3 and 5-5. Each range covers deliveries
+// that the peer considers unsettled, so link credit bounds the number of ranges.
 type dispositionRanges struct {
 	list []deliveryRange
 	head int // index of the first range not yet written
@@ -39,7 +39,7 @@ func (r *dispositionRanges) pop() {
 	}
 }
 
-// add records a disposition for one delivery, replacing any pending one.
+// add records a disposition for a delivery, replacing any pending disposition for the same id.
 func (r *dispositionRanges) add(id uint32, settled bool, state amqp.DeliveryState) {
 	n := len(r.list)
 	if n == r.head || serialLess(r.list[n-1].last, id) {
@@ -72,7 +72,7 @@ func (r *dispositionRanges) insert(id uint32, settled bool, state amqp.DeliveryS
 	if found {
 		i = r.split(i, id)
 	}
-	// Range i-1 ends before id, and range i starts after it.
+	// Range i-1 ends before id, and range i starts after id.
 	left := i > r.head && r.list[i-1].extendsTo(id, settled, state)
 	right := i < len(r.list) && id != math.MaxUint32 && r.list[i].first == id+1 && r.list[i].matches(settled, state)
 	switch {
@@ -88,7 +88,7 @@ func (r *dispositionRanges) insert(id uint32, settled bool, state amqp.DeliveryS
 	}
 }
 
-// split removes id from range i and returns the index at which to insert it.
+// split removes id from range i and returns the index at which a range for id belongs.
 func (r *dispositionRanges) split(i int, id uint32) int {
 	e := r.list[i]
 	switch {

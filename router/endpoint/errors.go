@@ -6,7 +6,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// Errors returned by the methods of Conn, Session, Sender and Tap. None of them indicates a protocol violation by the
+// Errors returned by the methods of Conn, Session, Sender and Tap. None of these errors indicates a protocol violation by the
 // peer.
 var (
 	// ErrClosed means that the link, session or connection has ended or is ending.

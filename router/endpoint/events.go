@@ -102,7 +102,9 @@ func (c *Conn) handleEvents() {
 	}
 }
 
-// markMore sets event.more. It goes backwards, and numbers the stretches of settled deliveries that no other event interrupts.
+// markMore sets event.more; see Delivery.More. A stretch is a sequence of settled, complete deliveries without a state that no
+// other event interrupts. markMore scans the events backward, numbers the stretches, and records the number on each link that it
+// passes. If a link already has the current number, a later delivery of that link is in the same stretch.
 func (c *Conn) markMore() {
 	c.rd.stretch++
 	for i := len(c.rd.handling) - 1; i >= 0; i-- {

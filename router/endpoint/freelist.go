@@ -2,18 +2,19 @@ package endpoint
 
 import "github.com/posthouse/posthouse/router/common/account"
 
-// freeList caches objects for reuse. It shrinks to recent demand, so that an idle connection holds little memory.
+// freeList caches objects for reuse. The list shrinks to recent demand, so that an idle connection holds little memory.
 type freeList[T any] struct {
 	items  []*T
 	minLen int // minimum length since the last trim
 
-	bufferAccount *account.Account // pays for the objects beyond freeListStep; may be nil
-	steps         int              // borrowed from lender
+	bufferAccount *account.Account // charged for the objects beyond the first freeListStep; may be nil
+	steps         int              // groups of freeListStep objects charged to bufferAccount
 }
 
 const (
 	freeListStep = 8
-	// cachedObjectSize includes the reader's event slices, which grow with the same bursts of deliveries.
+	// cachedObjectSize is the bytes charged per cached object. The amount includes the reader's event slices, which grow with the
+	// same bursts of deliveries.
 	cachedObjectSize = 512
 )
 
@@ -30,7 +31,7 @@ func (f *freeList[T]) get() *T {
 	return v
 }
 
-// put caches v unless the list already holds limit objects. It reports whether it cached v.
+// put caches v, unless the list already holds limit objects or bufferAccount has no room. It reports whether v was cached.
 func (f *freeList[T]) put(v *T, limit int) bool {
 	if len(f.items) >= limit {
 		return false
@@ -45,7 +46,7 @@ func (f *freeList[T]) put(v *T, limit int) bool {
 	return true
 }
 
-// trim drops the objects that went unused since the last trim, or all of them.
+// trim drops the objects that went unused since the last trim. If all is set, it drops every object.
 func (f *freeList[T]) trim(all bool) {
 	if all {
 		f.items = nil
@@ -61,7 +62,7 @@ func (f *freeList[T]) trim(all bool) {
 	f.steps -= unused
 }
 
-// close drops all objects, and stops borrowing.
+// close drops all objects, and stops charging bufferAccount.
 func (f *freeList[T]) close() {
 	f.trim(true)
 	f.bufferAccount = nil

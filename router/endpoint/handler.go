@@ -2,9 +2,9 @@ package endpoint
 
 import "github.com/posthouse/posthouse/router/amqp"
 
-// A Handler receives the events of a connection. Its methods run on the connection's reader goroutine, one at a time,
-// in frame order, with no lock held. They may call any method of any connection, session or link. They must not block,
-// because the connection reads nothing while one runs.
+// A Handler receives the events of a connection. The methods run on the connection's reader goroutine, one at a time, in frame
+// order, with no lock held. A Handler method may call any method of any connection, session or link. A Handler method must not
+// block, because the connection reads nothing meanwhile.
 //
 // Embed [BaseHandler] to implement only some of the methods.
 type Handler interface {
@@ -14,25 +14,26 @@ type Handler interface {
 	// Begun is called when the peer begins a session, which the engine accepts automatically, or responds to
 	// Conn.Begin.
 	Begun(s *Session)
-	// Attached is called when the peer requests a link or accepts a locally initiated one; Link.Pending distinguishes
-	// the two. A request must be completed with Accept or Refuse, now or later, from any goroutine. If the peer refuses
-	// a local link, only Detached is called.
+	// Attached is called when the peer requests a link or accepts a locally initiated link; Link.Pending distinguishes the two. A
+	// request must be completed with Accept or Refuse, now or later, from any goroutine. If the peer refuses a local link, only
+	// Detached is called.
 	Attached(l Link)
 	// Delivered is called for a complete message or for the start of a Stream. d is valid until the method returns;
 	// retain d.Message to use the payload later. Unless d.Settled is set, d.Ref must eventually be passed to
 	// Receiver.Settle, from any goroutine.
 	Delivered(r *Receiver, d *Delivery)
-	// StreamEnded is called when a Stream is complete or, if complete is false, when its sender aborted it or its link
-	// ended. The engine finishes or aborts the deliveries that forward it. An aborted delivery is settled, and its Ref
-	// is stale. In both cases the handler is responsible for replenishing credit.
+	// StreamEnded is called when a Stream is complete or, if complete is false, when the sender aborted the message or the link
+	// ended. The engine finishes or aborts the deliveries that forward the Stream. An aborted delivery is settled, and its Ref is
+	// stale. In both cases the handler is responsible for replenishing credit.
 	StreamEnded(r *Receiver, st *Stream, complete bool)
-	// PendingWork is called for transactional work (4.4) that the Handler may never see: when a delivery with a transactional
-	// state begins, and for a transactional outcome of a delivery that is no longer unsettled. Delivered follows in the first
-	// case only, and only if the message is neither aborted nor discarded. A transaction with missing work must not commit.
+	// PendingWork announces transactional work (4.4) that the Handler might otherwise never see. A transaction with missing work
+	// must not commit. There are two cases:
+	//   - A delivery with a transactional state begins. Delivered follows, unless the message is aborted or discarded.
+	//   - A transactional outcome arrives for a delivery that is no longer unsettled. No further call follows.
 	PendingWork(c *Conn, txnID []byte)
-	// SenderState is called when the sender updates its state of an unsettled incoming delivery. If settled is true,
-	// ref is stale. That is the normal end of a delivery in rcv-settle-mode second; in mode first it means that the
-	// sender stopped waiting for the outcome.
+	// SenderState is called when the sender updates the state of an unsettled incoming delivery. If settled is true, ref is
+	// stale. That is the normal end of a delivery in rcv-settle-mode second; in mode first it means that the sender stopped
+	// waiting for the outcome.
 	SenderState(r *Receiver, ref DeliveryRef, state amqp.DeliveryState, settled bool)
 	// Outcome is called when the state of an outgoing delivery changes. Each successful Send of an unsettled or tracked
 	// delivery is followed by exactly one Outcome with Final set, whatever happens to the link, unless the application
@@ -44,8 +45,8 @@ type Handler interface {
 	// Credit is called when the peer sends a link flow, or when a full send queue has capacity again. Sender.Credit and
 	// Sender.Draining return the current state. Several flows may result in one call.
 	Credit(s *Sender)
-	// SenderFlow is called when the sender's flow changes Receiver.Available or carries properties. properties is nil
-	// if it carried none.
+	// SenderFlow is called when the sender's flow changes Receiver.Available or carries properties. properties is nil if the flow
+	// carried none.
 	SenderFlow(r *Receiver, properties map[amqp.Symbol]any)
 	// Drained is called when the peer has used or returned all credit after Receiver.Drain.
 	Drained(r *Receiver)
@@ -54,10 +55,10 @@ type Handler interface {
 	// after Detached returns, unless the handler calls Link.HoldDetach. Apart from that response, the link sends
 	// nothing more.
 	Detached(l Link, d Detached)
-	// Ended is called when a session has ended, after Detached for each of its links. err is the peer's error or the
-	// protocol violation that ended the session. It is nil if there was none, or if the connection ended; Closed then
-	// reports the cause. The engine responds to a peer's end or close after Ended returns, unless Session.HoldEnd
-	// delays it.
+	// Ended is called when a session has ended, after Detached for each of the session's links. err is the peer's error or the
+	// protocol violation that ended the session. err is nil if there was no error, or if the connection ended; Closed then
+	// reports the cause. The engine responds to a peer's end or close after Ended returns, unless Session.HoldEnd delays the
+	// response.
 	Ended(s *Session, err *amqp.Error)
 	// Closed is the last call for a connection, after Ended for each of its sessions. err is the result of Run.
 	Closed(c *Conn, err error)
@@ -67,15 +68,15 @@ type Handler interface {
 type Detached struct {
 	// Closed is the closed flag of the peer's detach.
 	Closed bool
-	// Err is the error in the peer's detach. If Lost is set, it is the error that ended the link locally, if any.
+	// Err is the error in the peer's detach. If Lost is set, Err is the error that ended the link locally, if any.
 	Err *amqp.Error
 	// Response reports that the peer's detach only responded to a local detach.
 	Response bool
 	// Lost reports that the peer sent no detach: the session or connection ended, or the link was ended locally by a
 	// protocol violation or ForceDetach.
 	Lost bool
-	// Local reports that this side ended the link first, by a detach or by Session.End, Conn.Close or Conn.Abort. It is
-	// false if the engine closed the connection because of an idle timeout or a protocol violation.
+	// Local reports that this side ended the link first, by a detach or by Session.End, Conn.Close or Conn.Abort. Local is false
+	// if the engine closed the connection because of an idle timeout or a protocol violation.
 	Local bool
 	// Orderly reports that the peer ended the link first, by a detach, an end or a close.
 	Orderly bool

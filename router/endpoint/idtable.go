@@ -2,9 +2,9 @@ package endpoint
 
 import "slices"
 
-// idTable maps delivery-ids to deliveries. Ids are assigned in sequence and mostly settled in sequence, so the table
-// consists of small pages of consecutive ids, and the last page used is cached. A hostile peer gains little: an
-// isolated id costs one page, and iterating over any range costs at most the number of pages.
+// idTable maps delivery-ids to deliveries. IDs are assigned in sequence and mostly settled in sequence, so the table consists of
+// pages of 16 consecutive IDs, and the last page used is cached. A hostile peer gains little: an isolated ID costs one page, and
+// the cost of iterating over any range is bounded by the number of pages.
 type idTable[T any] struct {
 	pages    map[uint32]*idPage[T]
 	last     *idPage[T] // most recently used page, or nil
@@ -90,8 +90,7 @@ func (t *idTable[T]) remove(id uint32) {
 // len returns the number of entries.
 func (t *idTable[T]) len() int { return t.n }
 
-// each calls f for the entries from first to last inclusive, in serial number order. f may remove the entry that it is
-// passed.
+// each calls f for the entries from first to last inclusive, in serial number order. f may remove the current entry.
 func (t *idTable[T]) each(first, last uint32, f func(id uint32, v *T)) {
 	if serialLess(last, first) {
 		return

@@ -2,23 +2,24 @@ package endpoint
 
 import "github.com/posthouse/posthouse/router/amqp"
 
-// Link is the local end of a link (2.6): a [*Sender] or a [*Receiver]. A link on which the peer receives is a Sender
-// here. Its methods do not block and, except for Data and SetData, are safe for concurrent use.
+// Link is the local end of a link (2.6): a [*Sender] or a [*Receiver]. A link on which the peer receives is a Sender here. The
+// methods do not block and, except for Data and SetData, are safe for concurrent use.
 type Link interface {
 	// Session and Conn return the session and connection that the link belongs to.
 	Session() *Session
 	Conn() *Conn
 	// Name returns the link name.
 	Name() string
-	// Remote returns the peer's attach, or nil if it has not arrived. The caller must not modify it. It has no unsettled map.
+	// Remote returns the peer's attach, without the unsettled map, or nil if the attach has not arrived. The caller must not
+	// modify the result.
 	Remote() *amqp.Attach
 	// Pending reports whether the peer's attach awaits Accept or Refuse.
 	Pending() bool
-	// AttachResponse returns a template for Accept that echoes only the peer's termini and settle modes. The termini
-	// are shared with the peer's attach, so replace them instead of modifying them.
+	// AttachResponse returns a template for Accept that echoes only the peer's termini and settle modes. The termini are shared
+	// with the peer's attach, so replace a terminus instead of modifying it.
 	//
-	// If the attach passed to Accept exceeds the peer's frame size, the engine omits its properties and capabilities.
-	// If that is not enough, the link is refused.
+	// If the attach passed to Accept exceeds the peer's frame size, the engine omits the properties and capabilities. If that is
+	// not enough, the link is refused.
 	AttachResponse() amqp.Attach
 	// Refuse responds to the peer's attach with a null terminus and a closing detach that carries err (2.6.3).
 	// Handler.Detached follows. Refuse returns false if the link was not pending.
@@ -52,12 +53,12 @@ type link struct {
 	self      Link
 	snd       *Sender   // nil for a Receiver
 	rcv       *Receiver // nil for a Sender
-	role      amqp.Role // local
+	role      amqp.Role // the local role
 	name      string
 	initiated bool // this side sent the first attach
 	data      any
 
-	handle uint32       // local
+	handle uint32       // the local handle
 	remote *amqp.Attach // nil until received
 	local  amqp.Attach  // the attach that is or will be sent
 	size   int64        // bytes charged to accountCharges.attachBytes for remote
@@ -77,7 +78,7 @@ type link struct {
 	peerClosed   bool // closed flag of the peer's detach
 	notified     bool // Handler.Detached is queued or done, or must not be called
 	dirty        bool // in Session.dirtyLinks
-	refused      bool // counted in Conn.refusedLinks
+	refused      bool // counted in sessionTable.refusedLinks
 
 	// Reported by Conn.Links. Times are Unix nanoseconds.
 	created       int64 // when the link was created
@@ -163,8 +164,8 @@ func (l *link) acceptLocked(response amqp.Attach) bool {
 	return true
 }
 
-// clearPendingLocked records that the peer's attach has a response, and wakes the reader if a pipelined transfer waits
-// for it.
+// clearPendingLocked records that the peer's attach has a response, and wakes the reader if a pipelined transfer is waiting for
+// that response.
 func (l *link) clearPendingLocked() {
 	l.pending = false
 	if c := l.session.conn; c.rd.pendingLink == l {
@@ -279,7 +280,7 @@ func (l *link) failLocked(err *amqp.Error) {
 	}
 }
 
-// abandonLocked ends a locally initiated link whose attach has not been sent and cannot be.
+// abandonLocked ends a locally initiated link whose attach cannot be sent. The peer never learns of the link.
 func (l *link) abandonLocked(err *amqp.Error) {
 	l.notifyDetachedLocked(Detached{Err: err, Lost: true})
 	l.needAttach = false

@@ -111,7 +111,7 @@ func (s *Session) receiveAttachLocked(a *amqp.Attach, size int64) {
 		c.failLocked(amqp.Errorf(amqp.ErrCondHandleInUse, "handle %d is in use", a.Handle))
 		return
 	}
-	// Links are not resumed, so the unsettled map, which can be large, is not kept.
+	// Links are not resumed, so discard the unsettled map, which can be large.
 	resuming := a.Unsettled != nil
 	if resuming {
 		withMap := a.Footprint()
@@ -148,7 +148,7 @@ func (s *Session) receiveAttachLocked(a *amqp.Attach, size int64) {
 	l.pending = true
 	s.bindLocked(l, a, size)
 	if a.Role == amqp.RoleSender && !a.InitialDeliveryCount.Set {
-		// the Handler never sees this link
+		// The Handler never sees this link, so suppress Handler.Detached.
 		l.notified = true
 		l.failLocked(amqp.Errorf(amqp.ErrCondInvalidField, "attach.initial-delivery-count: required for a sender")) // 2.7.3
 		return
@@ -161,7 +161,8 @@ func (s *Session) receiveAttachLocked(a *amqp.Attach, size int64) {
 func (s *Session) refuseLocked(a *amqp.Attach, err *amqp.Error) {
 	c := s.conn
 	size := int64(len(a.Name))
-	tooMany := c.sessions.refusedLinks >= c.cfg.MaxRefusedLinks && c.charges.buffers.Load() == nil // otherwise the account bounds them
+	// After LimitBuffers, the account limits the number of refused links instead.
+	tooMany := c.sessions.refusedLinks >= c.cfg.MaxRefusedLinks && c.charges.buffers.Load() == nil
 	if tooMany || c.charges.attachBytes+size > c.cfg.MaxAttachBytes+int64(c.cfg.MaxRefusedLinks)<<10 {
 		s.failLocked(err)
 		return
@@ -188,7 +189,7 @@ func (s *Session) refuseLocked(a *amqp.Attach, err *amqp.Error) {
 	l.failLocked(err)
 }
 
-// bindLocked associates l with the peer's attach: its handle and initial flow state.
+// bindLocked associates l with the peer's attach, which provides the remote handle and the initial flow state.
 func (s *Session) bindLocked(l *link, a *amqp.Attach, size int64) {
 	if n := int(a.Handle) + 1; n > len(s.byRemote) {
 		s.byRemote = append(s.byRemote, make([]*link, n-len(s.byRemote))...)

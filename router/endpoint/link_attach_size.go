@@ -7,11 +7,11 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// attachLocked appends the link's attach and reports whether it did.
+// attachLocked appends the link's attach. It returns false if nothing was appended.
 //
-// The peer's frame size may be as small as 512 bytes (2.7.1). An attach that does not fit first loses its optional
-// fields. If it is still too large, the link fails with amqp:frame-size-too-small
-// (2.8.15). The session ends only if not even the refusal fits.
+// The peer's frame size may be as small as 512 bytes (2.7.1). If the attach does not fit, attachLocked first removes optional
+// fields (attachTrimSteps). If the attach is still too large, the link fails with amqp:frame-size-too-small (2.8.15). The session
+// ends only if not even the refusal fits.
 func (w *writer) attachLocked(l *link) bool {
 	s := l.session
 	if w.frameLocked(s.localChannel, &l.local) {
@@ -26,7 +26,7 @@ func (w *writer) attachLocked(l *link) bool {
 	}
 	err := amqp.Errorf(amqp.ErrCondFrameSizeTooSmall, "attach of link %.64q does not fit in %d bytes", l.name, s.conn.limits.maxAttachSize)
 	if l.initiated {
-		// The peer has not seen this link, so it can fail locally.
+		// The peer has not seen this link, so the link can fail locally.
 		l.abandonLocked(err)
 		s.conn.interruptReaderLocked()
 		return false
@@ -44,8 +44,8 @@ func (w *writer) attachLocked(l *link) bool {
 	return true
 }
 
-// attachTrimSteps shrink an attach, least important fields first. They preserve addresses, filters and outcomes,
-// because the peer would assume that an omitted one is not in effect.
+// attachTrimSteps shrink an attach, least important fields first. The steps preserve addresses, filters and outcomes, because the
+// peer would assume that an omitted setting is not in effect.
 var attachTrimSteps = []func(a *amqp.Attach){
 	func(a *amqp.Attach) { a.Properties = withoutPosthouseProperties(a.Properties) },
 	func(a *amqp.Attach) { a.Properties = nil },
@@ -66,11 +66,11 @@ var attachTrimSteps = []func(a *amqp.Attach){
 	},
 }
 
-// posthousePropertyPrefix starts the names of Posthouse's own link properties. They are dropped first because the same
-// information is available elsewhere.
+// posthousePropertyPrefix starts the names of Posthouse's own link properties. These properties are dropped first because the
+// same information is available elsewhere.
 const posthousePropertyPrefix = "posthouse:"
 
-// withoutPosthouseProperties returns a copy of properties without those that start with posthousePropertyPrefix.
+// withoutPosthouseProperties returns a copy of properties without the keys that start with posthousePropertyPrefix.
 func withoutPosthouseProperties(properties map[amqp.Symbol]any) map[amqp.Symbol]any {
 	others := maps.Clone(properties)
 	maps.DeleteFunc(others, func(k amqp.Symbol, _ any) bool { return strings.HasPrefix(string(k), posthousePropertyPrefix) })

@@ -21,7 +21,7 @@ type LinkInfo struct {
 	Since   time.Time
 	Data    any // Link.Data; nil while Pending
 
-	// Source and Target are the termini in effect, or the peer's request while Pending. They and Properties must not be
+	// Source and Target are the termini in effect, or the peer's request while Pending. Source, Target and Properties must not be
 	// modified.
 	Source        *amqp.Source
 	Target        *amqp.Target
@@ -33,13 +33,15 @@ type LinkInfo struct {
 	NoCreditSince time.Time // when credit ran out; zero if there is credit
 	Window        uint32    // remaining session window, in transfer frames
 	Unsettled     int
-	OldestSince   time.Time // when the oldest outgoing delivery became the oldest; zero unless it waits for an outcome
-	Queued        int       // outgoing deliveries not yet completely written
-	Deliveries    uint64
-	Available     uint32 // the sending peer's last reported backlog
+	// OldestSince is when the oldest unsettled outgoing delivery became the oldest. The time is zero unless that delivery is
+	// waiting for an outcome.
+	OldestSince time.Time
+	Queued      int // outgoing deliveries not yet completely written
+	Deliveries  uint64
+	Available   uint32 // the sending peer's last reported backlog
 }
 
-// Limits on the work of one Links call, so that it holds the lock only briefly however many handles are or were in use.
+// Limits on the work of a call to Conn.Links, so that the lock is held only briefly, however many handles are or were in use.
 const (
 	maxLinksPerPage   = 256
 	maxHandlesPerPage = 4096
@@ -110,7 +112,8 @@ func (l *link) noteNoCreditLocked(ranOut bool) {
 	}
 }
 
-// clockStart lets the path of each delivery read only the monotonic clock, at half the cost of time.Now.
+// clockStart is the origin of Sender.oldestSince. time.Since(clockStart) reads only the monotonic clock, at half the cost of
+// time.Now, which matters on the path of each delivery.
 var clockStart = time.Now()
 
 // noteOldestLocked records the current time if d, which is being added or removed, is the oldest unsettled delivery.

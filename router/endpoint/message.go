@@ -6,27 +6,27 @@ import (
 	"sync/atomic"
 )
 
-// A Message is an immutable, reference-counted payload. A received Message is charged to its connection's [Budget]
-// until the last reference is released. Its methods are safe for concurrent use.
+// A Message is an immutable, reference-counted payload. A received Message is charged to the receiving connection's [Budget]
+// until the last reference is released. The methods of Message are safe for concurrent use.
 type Message struct {
 	refs   atomic.Int32
 	data   []byte
-	buf    []byte // the whole buffer behind data, if the Message owns one
+	buf    []byte // the whole buffer behind data, if the Message owns that buffer
 	chunk  *chunk // the read buffer behind data, or nil
 	budget *Budget
 	charge int64
-	owner  Releaser // set for a borrowed message, which has no buf, and for a segment of a Feed, which has one
+	owner  Releaser // set for a borrowed message (buf is nil) and for a segment of a Feed (buf is set)
 
 	holders holders
 	extra   int64 // see ChargeExtra; guarded by holders.mu
 }
 
-// A Releaser owns the bytes of a borrowed [Message]. Release is called once, after the last reference is released. It
-// may run on any goroutine and with a connection's lock held, so it must not block or call into any connection.
+// A Releaser owns the bytes of a borrowed [Message]. Release is called once, after the last reference is released. Release may
+// run on any goroutine and with a connection's lock held, and so must not block or call into any connection.
 type Releaser interface{ Release() }
 
-// NewMessage returns a Message with one reference, which the caller must release. It takes ownership of payload and
-// charges its capacity to budget, which may be nil.
+// NewMessage returns a Message with one reference, which the caller must release. It takes ownership of payload and charges
+// cap(payload) to budget, which may be nil.
 func NewMessage(payload []byte, budget *Budget) *Message {
 	m := &Message{data: payload, budget: budget, charge: int64(cap(payload))}
 	m.refs.Store(1)
@@ -46,7 +46,7 @@ func NewBorrowedMessage(payload []byte, owner Releaser) *Message {
 
 var borrowedMessages = sync.Pool{New: func() any { return new(Message) }}
 
-// Bytes returns the payload. It must not be modified, and is valid only while the caller holds a reference.
+// Bytes returns the payload, which must not be modified and is valid only while the caller holds a reference.
 func (m *Message) Bytes() []byte { return m.data }
 
 // Retain adds a reference and returns m.
@@ -55,7 +55,7 @@ func (m *Message) Retain() *Message {
 	return m
 }
 
-// Release drops one reference. After the last one the memory may be reused. Release panics if no reference is left.
+// Release drops a reference. After the last Release, the memory may be reused. Release panics if no reference is left.
 func (m *Message) Release() { m.releaseN(1) }
 
 func (m *Message) releaseN(n int32) {
@@ -91,11 +91,11 @@ func (m *Message) releaseN(n int32) {
 	default:
 		pool.Put(&Message{buf: m.buf})
 	}
-	m.buf = nil // reused slices may still point to m; they must not keep a large buffer
+	m.buf = nil // Reused slices may still point to m, and must not keep a large buffer alive.
 }
 
-// Messages are pooled together with their buffer, so a small message costs one pool access. Buffer sizes are powers of two up to
-// 1 MiB, and multiples of that up to maxPooled. Larger buffers are left to the garbage collector.
+// A Message is pooled together with its buffer, so a small message costs a single pool access. Buffer sizes are powers of two up
+// to 1 MiB, and then multiples of 1 MiB up to maxPooled. Larger buffers are left to the garbage collector.
 const (
 	minClass  = 8  // 256 B
 	maxClass  = 20 // 1 MiB
@@ -104,7 +104,8 @@ const (
 
 var messagePools [maxClass - minClass + maxPooled>>maxClass]sync.Pool
 
-// poolFor returns the pool with the smallest buffers that hold size bytes, and their capacity. The pool is nil if size is too large.
+// poolFor returns the pool with the smallest buffers that hold size bytes, and the capacity of those buffers. The pool is nil if
+// size exceeds maxPooled.
 func poolFor(size int) (pool *sync.Pool, capacity int) {
 	if size > maxPooled {
 		return nil, size
@@ -117,8 +118,7 @@ func poolFor(size int) (pool *sync.Pool, capacity int) {
 	return &messagePools[class-minClass], 1 << class
 }
 
-// allocMessage returns an empty message with capacity for size bytes and one reference. Its buffer is charged to
-// budget.
+// allocMessage returns an empty message with capacity for size bytes and one reference. The buffer is charged to budget.
 func allocMessage(size int, budget *Budget) *Message {
 	var m *Message
 	pool, capacity := poolFor(size)
@@ -143,10 +143,10 @@ func CopyMessage(payload []byte, budget *Budget) *Message {
 	return m
 }
 
-// CopyPart is CopyMessage for a part of m, with the budget of m.
+// CopyPart is like CopyMessage for a part of m's payload. The copy is charged to the same Budget as m.
 func (m *Message) CopyPart(part []byte) *Message { return CopyMessage(part, m.budget) }
 
-// NewGrowingMessage returns an empty Message for Append, with one reference. It is charged to budget, which may be nil.
+// NewGrowingMessage returns an empty Message for Append, with one reference. The buffer is charged to budget, which may be nil.
 func NewGrowingMessage(budget *Budget) *Message { return allocMessage(1<<10, budget) }
 
 // Append adds header and payload to a Message that only the caller references. It returns m, or a larger replacement.
@@ -164,16 +164,16 @@ func sliceMessage(payload []byte, ch *chunk, budget *Budget) *Message {
 	return m
 }
 
-// extend appends payload to an unshared message and returns it or a larger replacement. Growth depends on bytes
-// received, never on a length that the peer claims.
+// extend appends payload to an unshared message and returns m or a larger replacement. Growth depends on bytes received, never on
+// a length that the peer claims.
 func (m *Message) extend(payload []byte, maxSize uint64) *Message {
 	m = m.grow(len(payload), maxSize)
 	m.data = append(m.data, payload...)
 	return m
 }
 
-// grow returns an unshared message, or a larger replacement, with capacity for n more bytes. The buffer grows by
-// doubling, but not beyond the size class of maxSize.
+// grow returns m, or a larger replacement, with capacity for n more bytes. m must not be shared. The buffer grows by doubling,
+// but not beyond the size class of maxSize.
 func (m *Message) grow(n int, maxSize uint64) *Message {
 	need := len(m.data) + n
 	if need <= cap(m.buf) {
@@ -189,8 +189,8 @@ func (m *Message) grow(n int, maxSize uint64) *Message {
 	return big
 }
 
-// A chunk is a reference-counted read buffer. A message that fills a large part of it references the chunk instead of
-// being copied, and the reader moves on to a new chunk.
+// A chunk is a reference-counted read buffer. A message that fills a large part of a chunk references the chunk instead of being
+// copied, and the reader moves on to a new chunk.
 type chunk struct {
 	refs     atomic.Int32
 	messages atomic.Int32 // references held by messages
@@ -230,8 +230,8 @@ func (ch *chunk) canSlice(payload []byte) bool {
 	return len(payload) >= minSliceSize && len(payload) >= len(ch.b)/4
 }
 
-// retainForMessage adds a message's reference. The whole chunk is charged once while any message references it.
-// Each of those counts in full for its user, because each alone keeps the chunk.
+// retainForMessage adds a message's reference. Budget.Used counts the whole chunk once, while any message references the chunk.
+// Budget.Held counts the whole chunk for each message, because any single message keeps the chunk in memory.
 func (ch *chunk) retainForMessage(budget *Budget) {
 	budget.addHeld(int64(len(ch.b)))
 	ch.refs.Add(1)

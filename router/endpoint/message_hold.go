@@ -5,14 +5,18 @@ import (
 	"sync"
 )
 
-// holders lists the users for whose receivers a message waits, except for the user who sent it.
+// holders lists the users whose receivers a message is queued for, except for the user who sent the message.
 //
-// The message counts once in Budget.Used. In Budget.Held it counts once for each of these users, however many receivers
-// they have, and for its sender only while there are none. A stalled subscriber thus cannot use up its publisher's share.
+// The message counts once in Budget.Used. In Budget.Held, the message counts once for each holder, however many receivers the
+// holder has, and counts for the sending user only while there are no holders. A stalled subscriber therefore cannot use up the
+// publisher's share of the memory.
+//
+// For example, if alice's message of 1 MiB is queued for three receivers of bob and one of carol, Used is 1 MiB. Held is 1 MiB
+// for bob, 1 MiB for carol, and 0 for alice.
 type holders struct {
 	mu    sync.Mutex
 	all   []holder
-	first [1]holder // backs all
+	first [1]holder // initial storage for all, which saves an allocation
 }
 
 type holder struct {
@@ -20,7 +24,7 @@ type holder struct {
 	holds  int
 }
 
-// footprint is the memory that m keeps from being reused.
+// footprint returns the bytes of memory that m keeps from being reused.
 func (m *Message) footprint() int64 {
 	if m.chunk != nil {
 		return int64(len(m.chunk.b)) + m.extra
@@ -33,7 +37,7 @@ func (b *Budget) isFromOtherUser(m *Message) bool {
 	return b != nil && b.user != "" && m != nil && m.budget != nil && m.budget != b
 }
 
-// MayHold reports whether the user has room for m, or is charged for it already.
+// MayHold reports whether b's user has room for m, or is already charged for m.
 func (b *Budget) MayHold(m *Message) bool {
 	if !b.isFromOtherUser(m) || !b.Exhausted() {
 		return true
@@ -43,7 +47,7 @@ func (b *Budget) MayHold(m *Message) bool {
 	return m.holders.index(b) >= 0
 }
 
-// ChargeExtra counts n more bytes as a part of m until it is freed, such as an edited copy of its annotations.
+// ChargeExtra charges n more bytes as a part of m until m is freed, for example for an edited copy of the annotations.
 func (m *Message) ChargeExtra(n int64) {
 	h := &m.holders
 	h.mu.Lock()
@@ -58,8 +62,8 @@ func (m *Message) ChargeExtra(n int64) {
 	}
 }
 
-// Hold charges m to the user instead of its sender, until a matching Unhold. The caller must keep a reference to m for
-// as long. [Sender.Send] does this for the deliveries that it queues.
+// Hold charges m to b's user instead of the user who sent m, until a matching Unhold. The caller must keep a reference to m until
+// then. [Sender.Send] calls Hold for the deliveries that it queues.
 func (b *Budget) Hold(m *Message) {
 	if !b.isFromOtherUser(m) {
 		return

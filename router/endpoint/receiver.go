@@ -11,7 +11,7 @@ import (
 type Receiver struct {
 	link
 
-	stretch uint64 // the last one in which markMore has seen a delivery; owned by the reader
+	stretch uint64 // the last stretch of events in which Conn.markMore saw a delivery of this link; owned by the reader
 
 	count           uint32 // delivery-count (2.6.7)
 	limit           uint32 // desired delivery-limit: count plus credit
@@ -32,11 +32,12 @@ type Receiver struct {
 	unsettled list[inDelivery, *inDelivery]
 	cur       partial
 
-	partialSize          atomic.Int64 // memory used by cur; read by partialSet.evict
-	backlogged           atomic.Int32 // see SetBacklogged
-	heldBack             atomic.Int32 // see HoldBack
-	refusing             bool         // messages that are held back are refused instead of pausing for memory; guarded by Conn.mu
-	closeWhenOutOfMemory atomic.Bool  // see SetCloseWhenOutOfMemory
+	partialSize atomic.Int64 // memory used by cur; read by partialSet.evict
+	backlogged  atomic.Int32 // see SetBacklogged
+	heldBack    atomic.Int32 // see HoldBack
+	// refusing makes the reader refuse the link's messages during HoldBack, instead of pausing for memory. Guarded by Conn.mu.
+	refusing             bool
+	closeWhenOutOfMemory atomic.Bool // see SetCloseWhenOutOfMemory
 }
 
 // partial is the delivery that a Receiver is currently receiving.
@@ -44,7 +45,7 @@ type partial struct {
 	open       bool
 	discard    bool // discard the remaining frames
 	refused    bool // refused for lack of memory
-	counted    bool // a flow from the sender has already counted it
+	counted    bool // a flow from the sender has already added the delivery to Receiver.count
 	settled    bool
 	disposed   bool // settled by a disposition rather than a transfer
 	registered bool // in the Budget's partialSet
@@ -52,14 +53,14 @@ type partial struct {
 	format     uint32
 	in         *inDelivery // nil if settled
 	message    *Message
-	ahead      *Stream // replaces message above the stream threshold
-	stream     *Stream // replaces ahead once the Handler has the delivery
+	ahead      *Stream // replaces message above the stream threshold, while reading ahead
+	stream     *Stream // replaces ahead once the Handler has seen the delivery
 	state      amqp.DeliveryState
 	tag        [amqp.MaxTagSize]byte
 	tagLen     int
 
-	checkedSize uint64        // at the last call of expirePartial
-	behind      time.Duration // see unfinishedTimeout
+	checkedSize uint64        // size() at the last call of expirePartial
+	behind      time.Duration // how far the sender is behind minUnfinishedRate; see unfinishedTimeout
 }
 
 // size returns the number of payload bytes received.
@@ -94,8 +95,8 @@ type inDelivery struct {
 	gen        uint32
 	id         uint32
 	second     bool // rcv-settle-mode second applies
-	hasOutcome bool // the outcome is sent, and the sender has yet to settle
-	refused    bool // refused by the engine, and unknown to the Handler
+	hasOutcome bool // the outcome has been sent, and the sender has not settled yet
+	refused    bool // refused for lack of memory, so the Handler never saw the delivery
 }
 
 // Accept completes the peer's attach with response, usually derived from AttachResponse, and grants the initial credit.
@@ -118,7 +119,7 @@ func (r *Receiver) Accept(response amqp.Attach, credit uint32) bool {
 	return true
 }
 
-// Grant adds n to the link credit (2.6.7). To save frames, a flow is sent only once it would at least double the credit
+// Grant adds n to the link credit (2.6.7). To save frames, a flow is sent only when the flow would at least double the credit
 // that the peer knows of.
 func (r *Receiver) Grant(n uint32, b *Batch) {
 	c := r.Conn()
@@ -133,8 +134,8 @@ func (r *Receiver) Grant(n uint32, b *Batch) {
 	c.signalWriterLocked(b)
 }
 
-// PauseCredit lets the peer have only one unsettled delivery, until the next call of Grant. Before Accept, that is safe with
-// any peer. Later it revokes announced credit; see Withhold.
+// PauseCredit limits the peer to one unsettled delivery, until the next call of Grant. Calling PauseCredit before Accept is safe
+// with any peer. A later call revokes announced credit, which some peers mishandle; see Withhold.
 func (r *Receiver) PauseCredit() {
 	c := r.Conn()
 	c.mu.Lock()
@@ -151,9 +152,9 @@ func (r *Receiver) setPausedLocked(paused bool) {
 	r.paused = paused
 }
 
-// Withhold deducts n from future grants, so that the peer's credit shrinks as it is used. It never revokes announced
-// credit: the peer may be using it, and some peers (go-amqp) underflow to about four billion when credit drops below
-// what they have used.
+// Withhold deducts n from future grants, so that the peer's credit shrinks as the peer sends. Withhold never revokes announced
+// credit, because the peer may already be using that credit, and some peers (go-amqp) underflow to about four billion when the
+// credit drops below the amount used.
 func (r *Receiver) Withhold(n uint32) {
 	c := r.Conn()
 	c.mu.Lock()
@@ -168,23 +169,23 @@ func (r *Receiver) deductWithheldLocked(n uint32) uint32 {
 	return n - deducted
 }
 
-// SetFlowProperties sends the peer a flow with the given properties (2.7.4). If it is called again before the flow is
-// written, only the last properties are sent. The caller must not modify the map afterwards.
+// SetFlowProperties sends the peer a flow with the given properties (2.7.4). If SetFlowProperties is called again before the flow
+// is written, only the last properties are sent. The caller must not modify the map afterwards.
 func (r *Receiver) SetFlowProperties(properties map[amqp.Symbol]any, b *Batch) {
 	c := r.Conn()
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	r.properties = properties
 	if r.pending || !r.usableLocked() {
-		return // Accept sends them if the link is pending
+		return // if the link is pending, Accept sends the properties
 	}
 	r.needFlow = true
 	r.markDirtyLocked()
 	c.signalWriterLocked(b)
 }
 
-// SetCredit sets the link credit to n and announces it. After a reduction, deliveries that were already in flight are
-// still accepted.
+// SetCredit sets the link credit to n and announces the credit to the peer. After a reduction, deliveries that were already in
+// flight are still accepted.
 func (r *Receiver) SetCredit(n uint32, b *Batch) {
 	c := r.Conn()
 	c.mu.Lock()
@@ -205,8 +206,8 @@ func (r *Receiver) Credit() uint32 {
 	return serialDistance(r.count, r.limit)
 }
 
-// Drain asks the peer to use or return its credit (2.6.7); Handler.Drained reports completion. Drain returns false if
-// the link has no credit or has ended.
+// Drain asks the peer to use or return the link credit (2.6.7). Handler.Drained reports completion. Drain returns false if the
+// link has no credit or has ended.
 func (r *Receiver) Drain(b *Batch) bool {
 	c := r.Conn()
 	c.mu.Lock()
@@ -261,7 +262,7 @@ func (r *Receiver) Settle(ref DeliveryRef, state amqp.DeliveryState, b *Batch) b
 		s.inDispositions.add(d.id, false, state)
 	default:
 		s.inDispositions.add(d.id, true, state)
-		if r.cur.in == d { // an incomplete Stream
+		if r.cur.in == d { // d is a Stream that is still arriving
 			r.cur.in = nil
 		}
 		r.untrackLocked(d)
@@ -280,8 +281,8 @@ func (r *Receiver) initCountLocked(count uint32) {
 	r.announceCreditLocked(true)
 }
 
-// announceCreditLocked schedules a flow if the credit has shrunk or grown twofold since the last one. If force is
-// set, any change suffices.
+// announceCreditLocked schedules a flow if the credit has shrunk, or has at least doubled, compared with the credit that the peer
+// knows of. If force is set, any change causes a flow.
 func (r *Receiver) announceCreditLocked(force bool) {
 	if r.remote == nil || r.pending || r.limit == r.announced {
 		return
@@ -297,7 +298,8 @@ func (r *Receiver) receiveFlowLocked(f *amqp.Flow) {
 	notify := f.Properties != nil || (f.Available.Set && f.Available.Value != r.available)
 	r.available = f.Available.Or(r.available)
 	if f.DeliveryCount.Set && serialLess(r.count, f.DeliveryCount.Value) {
-		// Some senders count a delivery when they start it.
+		// Some senders count a delivery at its first frame. The current delivery must then not be counted again at the last
+		// frame.
 		r.cur.counted = r.cur.counted || r.cur.open
 		r.count = f.DeliveryCount.Value
 		if serialLess(r.limit, r.count) {
@@ -305,7 +307,7 @@ func (r *Receiver) receiveFlowLocked(f *amqp.Flow) {
 			r.announced = r.count
 		}
 		if serialLess(r.maxAnnounced, r.count) {
-			r.maxAnnounced = r.count // or the sender could gain credit by advancing the count until it wraps
+			r.maxAnnounced = r.count // Otherwise the sender could gain credit by advancing the count until the count wraps.
 		}
 		r.meterLocked()
 		r.announceCreditLocked(false)
@@ -370,7 +372,7 @@ func (r *Receiver) trackLocked(id uint32) *inDelivery {
 	return d
 }
 
-// untrackLocked recycles the record of a delivery, which makes references to it stale.
+// untrackLocked recycles the record of a delivery, which makes the delivery's DeliveryRefs stale.
 func (r *Receiver) untrackLocked(d *inDelivery) {
 	c := r.session.conn
 	c.chargeRecordsLocked(-1)
@@ -384,7 +386,7 @@ func (r *Receiver) untrackLocked(d *inDelivery) {
 	c.records.freeIn.put(d, maxFreeRecords)
 }
 
-// maxFreeRecords limits the delivery records of each direction that a connection caches.
+// maxFreeRecords limits the unused delivery records that a connection caches for each direction.
 const maxFreeRecords = 4096
 
 // loseDeliveriesLocked discards all unsettled deliveries.

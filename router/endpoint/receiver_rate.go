@@ -6,32 +6,37 @@ import (
 	"github.com/posthouse/posthouse/router/common/account"
 )
 
-// creditMeter passes the credit that the Handler grants on to the peer no faster than a rate that many links share.
+// creditMeter enforces a rate limit that many links share, by delaying the credit that the Handler grants to one link. The limit
+// is a token bucket (account.Rate), and each delivery costs one token. Tokens can be reserved before they are earned. The rate's
+// debt is the time until all reserved tokens are earned.
 //
-// Credit cannot be revoked, and the engine cannot tell which link has messages to send. Dividing the rate among the links
-// would waste it on idle ones. Instead:
+// Credit cannot be revoked, and the engine cannot tell which links have messages to send. Dividing the rate equally would waste
+// most of the rate on idle links. Instead, each link reserves tokens for a batch of credit at a time:
 //
-//   - A new link gets one credit as soon as the rate has no debt, and pays for it on use. So an idle link costs nothing,
-//     and attaching again gains nothing.
-//   - A link that has used half of its last portion reserves the next, and gets it when its turn comes.
-//   - Portions grow while turns come quickly, and shrink otherwise.
+//   - A new link gets one credit as soon as the rate has no debt, and pays the token only when the peer uses that credit. So an
+//     idle link costs nothing, and a client gains nothing by attaching again.
+//   - When the peer has used half of the last batch, the link reserves the next batch. The peer gets the credit when the
+//     reservation is due.
+//   - The batch size halves if the rate's debt exceeds 250 ms. Otherwise the size doubles, up to 250 ms worth of tokens.
 //
-// It is guarded by Conn.mu.
+// For example, with a limit of 100 messages per second, a single busy link gets batches of 1, 2, 4, 8, 16 and then 25 credits.
+//
+// A creditMeter is guarded by Conn.mu.
 type creditMeter struct {
 	rate      *account.Rate // nil if the link is not metered
-	deferred  uint32        // granted by the Handler, and not yet passed on
-	batchSize uint32        // size of the last reservation; 0 before the first
-	unpaid    bool          // the first credit has not been used
+	deferred  uint32        // credit that the Handler has granted and the peer has not got yet
+	batchSize uint32        // credit in the last reserved batch; 0 before the first reservation
+	unpaid    bool          // the first credit is unused, so its token has not been taken
 
-	timer *time.Timer // not nil while a portion waits for its turn
+	timer *time.Timer // not nil while a reserved batch is not yet due
 	due   time.Time
-	limit uint64 // of the rate, when due was computed
+	limit uint64 // the rate's limit when due was computed
 }
 
-// turnsPerSecond is about how often a busy link gets credit.
+// turnsPerSecond is roughly how many batches of credit a busy link gets per second.
 const turnsPerSecond = 4
 
-// LimitRate makes each delivery cost one token of rate, whose limit may change at any time. Call it before Accept.
+// LimitRate makes each delivery cost one token of rate, whose limit may change at any time. Call LimitRate before Accept.
 func (r *Receiver) LimitRate(rate *account.Rate) {
 	c := r.Conn()
 	c.mu.Lock()
@@ -39,13 +44,13 @@ func (r *Receiver) LimitRate(rate *account.Rate) {
 	r.meter.rate = rate
 }
 
-// grantLocked adds n to the credit, except for what is withheld or must wait for the rate.
+// grantLocked adds n to the credit, except for the part that is withheld or that the rate limit defers.
 func (r *Receiver) grantLocked(n uint32) {
 	r.meter.deferred += r.deductWithheldLocked(n)
 	r.meterLocked()
 }
 
-// meterLocked passes on as much deferred credit as the rate allows.
+// meterLocked moves as much deferred credit to the link as the rate allows.
 func (r *Receiver) meterLocked() {
 	m := &r.meter
 	if m.deferred == 0 || m.timer != nil {
@@ -64,7 +69,7 @@ func (r *Receiver) meterLocked() {
 	r.awaitTurnLocked()
 }
 
-// reserve chooses the next portion, and returns the time until its turn.
+// reserve chooses the size of the next batch, reserves the tokens, and returns the time until the batch is due.
 func (m *creditMeter) reserve() time.Duration {
 	debt := m.rate.Reserve(0)
 	switch {
@@ -81,7 +86,7 @@ func (m *creditMeter) reserve() time.Duration {
 	return m.rate.Reserve(uint64(m.batchSize))
 }
 
-// awaitTurnLocked passes on the reserved portion when it is due, or within a second of a change of the limit.
+// awaitTurnLocked gives the peer the reserved batch when the batch is due, or within a second after the rate's limit changes.
 func (r *Receiver) awaitTurnLocked() {
 	m := &r.meter
 	wait := time.Until(m.due)
@@ -112,16 +117,16 @@ func (r *Receiver) creditUsedLocked() {
 	r.meterLocked()
 }
 
-// stopMeterLocked is called when the link ends. It refunds what the link has paid for and not used, or a client that opens
-// a link for each message would get a third of its rate.
+// stopMeterLocked is called when the link ends, and refunds the tokens of unused credit. Without the refund, a client that opens
+// a link for each message would get only a third of its rate.
 func (r *Receiver) stopMeterLocked() {
 	m := &r.meter
 	var unused uint32
 	if !m.unpaid {
-		// Credit beyond the last portion may be from a time without a limit.
+		// Refund at most the last batch, because any further credit may have been granted while there was no limit.
 		unused = min(serialDistance(r.count, r.limit), m.batchSize)
 		if m.timer != nil {
-			unused = m.batchSize // it still waits for its turn
+			unused = m.batchSize // the peer has not got any of the batch yet
 		}
 	}
 	if m.timer != nil {

@@ -17,7 +17,8 @@ func (s *Session) receiveTransferLocked(t *amqp.Transfer, payload []byte) bool {
 	}
 	wanted := l != nil && l.rcv != nil && !l.needDetach && !l.detachSent
 	if wanted && l.pending {
-		// A pipelining peer (2.4.2) did not wait for our attach. The handler must first decide on the link and its credit.
+		// A pipelining peer (2.4.2) did not wait for our attach. The Handler must first accept or refuse the link, and grant
+		// credit.
 		c.rd.pendingLink = l
 		return false
 	}
@@ -26,7 +27,8 @@ func (s *Session) receiveTransferLocked(t *amqp.Transfer, payload []byte) bool {
 		frame := nextFrame{receiver: l.rcv, stream: l.rcv.cur.stream, first: !l.rcv.cur.open, last: !t.More || t.Aborted}
 		frame.heldBack = frame.first && l.rcv.holdsReaderBack()
 		frame.pausable = frame.heldBack && c.pausableLocked()
-		// While the link is held back, it would stall the reader again as soon as it has used up the room.
+		// Keep refusing for as long as HoldBack is in effect. Otherwise the link would use up any free memory and stall the
+		// reader again.
 		l.rcv.refusing = l.rcv.refusing && l.rcv.holdsReaderBack()
 		refuses := c.rd.refusing || (frame.heldBack && l.rcv.refusing)
 		switch admitted, _ := c.cfg.Budget.admits(&frame); {
@@ -35,7 +37,7 @@ func (s *Session) receiveTransferLocked(t *amqp.Transfer, payload []byte) bool {
 			if frame.last || frame.stream != nil {
 				c.rd.place = time.Time{}
 			}
-		case refuses && frame.stream == nil: // the Handler has seen the start of a Stream, so it is too late to refuse that
+		case refuses && frame.stream == nil: // The Handler has already seen the start of a Stream, so a Stream cannot be refused.
 			noMemory = true
 		default:
 			c.rd.next = frame
@@ -68,7 +70,8 @@ func (s *Session) receiveTransferLocked(t *amqp.Transfer, payload []byte) bool {
 func (r *Receiver) transferLocked(t *amqp.Transfer, payload []byte, noMemory bool) {
 	detached := r.needDetach || r.detachSent
 	if r.failed && r.detachSent && r.session.transfers > r.errantAfter {
-		// 2.6.5: to have window for this transfer, the peer must have read a flow that followed the detach.
+		// 2.6.5: the peer can have window for this transfer only if it has read a flow that followed the detach, so the peer knew
+		// of the detach.
 		r.session.failLocked(amqp.Errorf(amqp.ErrCondErrantLink, "transfer on link %.64q, which was detached with an error", r.name))
 		return
 	}
@@ -94,7 +97,7 @@ func (r *Receiver) transferLocked(t *amqp.Transfer, payload []byte, noMemory boo
 	if t.Aborted {
 		// 2.7.5: an aborted delivery is discarded and implicitly settled.
 		r.abortLocked()
-		r.setPausedLocked(false) // no Grant will follow
+		r.setPausedLocked(false) // the Handler will not call Grant for this delivery
 		return
 	}
 	switch {
@@ -109,8 +112,8 @@ func (r *Receiver) transferLocked(t *amqp.Transfer, payload []byte, noMemory boo
 	}
 }
 
-// beginLocked validates the first transfer of a delivery and initializes r.cur. It returns false if it failed the link
-// or session.
+// beginLocked validates the first transfer of a delivery and initializes r.cur. It returns false after failing the link or the
+// session.
 func (r *Receiver) beginLocked(t *amqp.Transfer, detached bool) bool {
 	s := r.session
 	switch {
@@ -118,8 +121,8 @@ func (r *Receiver) beginLocked(t *amqp.Transfer, detached bool) bool {
 		r.cur.open = true
 		return true
 	case serialDistance(r.count, r.maxAnnounced) == 0:
-		// The delivery exceeds every limit ever announced. One that was in flight when credit was reduced is allowed
-		// (2.6.7).
+		// The delivery exceeds every limit ever announced. The check uses maxAnnounced because a delivery that was in flight when
+		// credit was reduced is allowed (2.6.7).
 		r.failLocked(amqp.Errorf(amqp.ErrCondTransferLimitExceeded, "no credit for delivery on link %.64q", r.name))
 		return false
 	case !t.DeliveryID.Set || t.DeliveryTag == nil:
@@ -155,8 +158,8 @@ func (r *Receiver) beginLocked(t *amqp.Transfer, detached bool) bool {
 	return true
 }
 
-// maxStateFootprint limits the memory for the sender's state of a delivery. An incomplete delivery can live
-// for long, and a decoded state can be much larger than its encoding.
+// maxStateFootprint limits the bytes of memory for the sender's state of a delivery. An incomplete delivery can live for a long
+// time, and a decoded state can be much larger than its encoding.
 const maxStateFootprint = 4 << 10
 
 // boundedState returns s, or nil if s exceeds maxStateFootprint.
@@ -265,7 +268,8 @@ func (r *Receiver) completeLocked(t *amqp.Transfer) {
 	r.resetPartialLocked()
 }
 
-// refuseLocked counts a delivery refused for lack of memory, and answers it if it is unsettled.
+// refuseLocked counts a delivery that was refused for lack of memory. If the delivery is unsettled, refuseLocked sends an
+// outcome, or closes the connection (see SetCloseWhenOutOfMemory).
 func (r *Receiver) refuseLocked() {
 	cur, s := &r.cur, r.session
 	s.conn.stats.Refused++
@@ -282,7 +286,8 @@ func (r *Receiver) refuseLocked() {
 	}
 	var outcome amqp.DeliveryState = amqp.Rejected{Error: errNoMemory}
 	if s.conn.isClient {
-		// The peer is a router or a broker that has accepted the message, and would discard it after a rejection.
+		// The peer is a router or a broker that has already accepted the message, and would discard the message after a
+		// rejection.
 		outcome = amqp.Released{}
 	}
 	s.inDispositions.add(d.id, !d.second, outcome)
@@ -295,13 +300,13 @@ func (r *Receiver) refuseLocked() {
 	}
 }
 
-// errNoMemory rejects a delivery while the Budget is exhausted. Its info map has the same keys as the router's other
+// errNoMemory rejects a delivery while the Budget is exhausted. The info map has the same keys as in the router's other
 // rejections.
 var errNoMemory = &amqp.Error{Condition: amqp.ErrCondResourceLimitExceeded, Description: "out of memory for messages; try again later",
 	Info: map[amqp.Symbol]any{"reason": "memory", "retry-after-ms": uint32(1000)}}
 
-// abortLocked discards the current delivery. Unless it is a Stream, the Handler never sees it, so the engine restores
-// its credit. Otherwise a sender that aborts enough deliveries could never send again (2.6.7).
+// abortLocked discards the current delivery. The Handler never sees an aborted delivery that is not a Stream, so the engine
+// itself restores the credit. Otherwise a sender that aborts enough deliveries could never send again (2.6.7).
 func (r *Receiver) abortLocked() {
 	if !r.needDetach && !r.detachSent && r.cur.stream == nil {
 		r.grantLocked(1)
@@ -329,7 +334,7 @@ func (r *Receiver) resetPartialLocked() {
 	}
 }
 
-// dropPartialLocked releases the current delivery's payload and record. Its remaining frames are discarded.
+// dropPartialLocked releases the current delivery's payload and record. The delivery's remaining frames will be discarded.
 func (r *Receiver) dropPartialLocked() {
 	r.dropPayloadLocked()
 	r.cur.refused = false
@@ -361,8 +366,8 @@ func (r *Receiver) unregisterPartialLocked() {
 	}
 }
 
-// evictPartial detaches the link to free the memory of its incomplete message. Any connection's reader may call it,
-// with no lock held.
+// evictPartial detaches the link to free the memory of the link's incomplete message. The reader of any connection may call
+// evictPartial, with no lock held.
 func (r *Receiver) evictPartial() {
 	c := r.Conn()
 	c.mu.Lock()

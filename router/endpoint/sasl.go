@@ -21,7 +21,7 @@ const (
 	mechAnonymous amqp.Symbol = "ANONYMOUS"
 )
 
-// maxSASLFrameSize exceeds the 512 bytes of 5.3.1 because tokens sent as passwords have up to 16 KiB.
+// maxSASLFrameSize exceeds the 512 bytes of 5.3.1 because a token that is sent as a password can be up to 16 KiB.
 const maxSASLFrameSize = 17 << 10
 
 // saslServer runs the server side of the SASL exchange (5.3.2), after the peer's SASL header.
@@ -43,10 +43,12 @@ func (c *Conn) saslServer(ctx context.Context) error {
 	outcome := amqp.SASLOutcome{Code: amqp.SASLOK}
 	outcome.AdditionalData, err = c.checkInit(init, mechanisms)
 	if errors.Is(err, ErrTemporary) {
-		// Proton and rhea give up at any failed outcome, even sys-temp, but reconnect if the connection ends.
+		// Send no outcome. Proton and rhea stop retrying after any failed outcome, even sys-temp, but reconnect if the connection
+		// ends.
 		return err
 	}
-	c.startHandshakeTimeout(ctx) // the check may have waited for its turn, which is not the peer's fault
+	// Restart the timeout, because the check may have been queued behind other logins, which is not the peer's fault.
+	c.startHandshakeTimeout(ctx)
 	if err != nil {
 		outcome = amqp.SASLOutcome{Code: saslCode(err)}
 	}
@@ -58,7 +60,8 @@ func (c *Conn) saslServer(ctx context.Context) error {
 
 var errSASLFraming = errors.New("the SASL frame is malformed or too large (a token may have 16 KiB)")
 
-// readCredentials reads a client's SASL frame. One that is too large counts as a failed login, so that it is logged.
+// readCredentials reads a client's SASL frame. A malformed or oversized frame counts as a failed login, so that the failure is
+// logged.
 func (c *Conn) readCredentials() (amqp.SASLBody, error) {
 	body, err := c.rd.readSASLFrame()
 	if errors.Is(err, errSASLFraming) {
@@ -87,14 +90,14 @@ func (c *Conn) mechanisms() (list []amqp.Symbol) {
 	if auth.Check != nil && (state != nil || !auth.PlainNeedsTLS) {
 		list = append(list, mechPlain)
 	}
-	// ANONYMOUS comes last, so that a client that takes the first mechanism that it knows still sends its password.
+	// ANONYMOUS comes last, so that a client that picks the first mechanism it supports still sends a password.
 	if c.acceptsAnonymous() || len(list) == 0 {
 		list = append(list, mechAnonymous) // the list must not be empty (5.3.3.1)
 	}
 	return list
 }
 
-// verifiedChains returns the chains of the client's TLS certificate, or nil if it has presented none.
+// verifiedChains returns the chains of the client's TLS certificate, or nil if the client has presented no certificate.
 func (c *Conn) verifiedChains() [][]*x509.Certificate {
 	if state := c.tlsState(); state != nil {
 		return state.VerifiedChains
@@ -102,20 +105,20 @@ func (c *Conn) verifiedChains() [][]*x509.Certificate {
 	return nil
 }
 
-// certificateLogsIn reports whether the client has presented a certificate that can be its only credential.
+// certificateLogsIn reports whether the client has presented a certificate that can serve as the only credential.
 func (c *Conn) certificateLogsIn() bool {
 	return c.cfg.Authenticate.External != nil && len(c.verifiedChains()) > 0
 }
 
 func (c *Conn) acceptsAnonymous() bool { return c.cfg.Authenticate.Anonymous || c.certificateLogsIn() }
 
-// staysAnonymous reports whether the client's certificate names no one, on a server that needs no login.
+// staysAnonymous reports whether the server admits anonymous clients and the client's certificate maps to no known identity.
 func (c *Conn) staysAnonymous() bool {
 	auth := c.cfg.Authenticate
 	return auth.Anonymous && auth.IsKnown != nil && !auth.IsKnown(c.verifiedChains())
 }
 
-// checkInit authenticates the client with the mechanism that it chose. It returns the additional data for the
+// checkInit authenticates the client with the mechanism that the client chose. It returns the additional data for the
 // sasl-outcome.
 func (c *Conn) checkInit(init *amqp.SASLInit, offered []amqp.Symbol) ([]byte, error) {
 	if !slices.Contains(offered, init.Mechanism) || (init.Mechanism == mechAnonymous && !c.acceptsAnonymous()) {
@@ -166,7 +169,7 @@ func (c *Conn) checkPlain(init *amqp.SASLInit) error {
 	if err != nil {
 		return err
 	}
-	parts := bytes.SplitN(response, []byte{0}, 4) // a fourth part is one too many
+	parts := bytes.SplitN(response, []byte{0}, 4) // a fourth part means a malformed response
 	if len(parts) != 3 || (len(parts[0]) > 0 && !bytes.Equal(parts[0], parts[1])) {
 		return c.finishAuth(mechPlain, "", errors.New("malformed PLAIN response"))
 	}
@@ -198,7 +201,8 @@ func (c *Conn) checkUser(mechanism, user, password string) error {
 	return c.finishAuth(amqp.Symbol(mechanism), identity, err)
 }
 
-// finishAuth records the mechanism and, on success, the identity. It wraps err in ErrAuthentication.
+// finishAuth records the mechanism and, on success, the identity. Authentication.Finish may replace err. A failure is wrapped in
+// ErrAuthentication.
 func (c *Conn) finishAuth(mechanism amqp.Symbol, identity string, err error) error {
 	c.login.mechanism = string(mechanism)
 	if chains := c.verifiedChains(); len(chains) > 0 && c.cfg.Authenticate.OnCertificate != nil {
@@ -240,7 +244,7 @@ func (c *Conn) saslClient() error {
 	for {
 		body, err = c.rd.readSASLFrame()
 		if errors.Is(err, io.EOF) {
-			return fmt.Errorf("%w: %w", ErrTemporary, err) // see saslServer
+			return fmt.Errorf("%w: %w", ErrTemporary, err) // saslServer reports a temporary failure by closing the connection.
 		}
 		if err != nil {
 			return err

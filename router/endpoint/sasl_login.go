@@ -7,10 +7,10 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// Login runs the client side of the SASL layer (5.3) on nc, for a caller that speaks AMQP with another library. It
-// returns the connection on which to send the AMQP protocol header. hostname is sent in the sasl-init frame.
+// Login runs the client side of the SASL layer (5.3) on nc, for a caller that speaks AMQP with another library. It returns the
+// connection on which to send the AMQP protocol header. hostname is sent in the sasl-init frame.
 //
-// Login neither sets a deadline nor closes nc. Its errors wrap [ErrHandshake] or [ErrAuthentication].
+// Login neither sets a deadline nor closes nc. The errors wrap [ErrHandshake] or [ErrAuthentication].
 func Login(nc net.Conn, hostname string, k Credentials) (net.Conn, error) {
 	c := Client(nc, Config{Hostname: hostname, SASL: &k}, nil)
 	c.rd.begin()

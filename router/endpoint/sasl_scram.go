@@ -18,9 +18,9 @@ func scramHash(mechanism amqp.Symbol) scram.HashGeneratorFcn {
 	return scram.SHA256
 }
 
-// DeriveSCRAMKeys computes the keys to store for a password. mechanism is "SCRAM-SHA-256" or "SCRAM-SHA-512". The
-// running time is proportional to iterations, for which RFC 7677 recommends at least 4096. It returns an error if user
-// or password is not valid under SASLprep.
+// DeriveSCRAMKeys computes the keys to store for a password. mechanism is "SCRAM-SHA-256" or "SCRAM-SHA-512". The running time is
+// proportional to iterations, for which RFC 7677 recommends at least 4096. DeriveSCRAMKeys returns an error if user or password
+// is not valid under SASLprep.
 func DeriveSCRAMKeys(mechanism, user, password string, salt []byte, iterations int) (SCRAMKeys, error) {
 	client, err := scramHash(amqp.Symbol(mechanism)).NewClient(user, password, "")
 	if err != nil {
@@ -35,8 +35,8 @@ func DeriveSCRAMKeys(mechanism, user, password string, salt []byte, iterations i
 
 var errSCRAMProof = errors.New("unknown user or wrong password")
 
-// maxSCRAMBytes bounds a client's SCRAM message, which has two names and a nonce. The library splits it at each comma, and
-// keeps several copies until the client answers the challenge.
+// maxSCRAMBytes bounds a client's SCRAM message, which holds two names and a nonce. The bound is needed because the scram library
+// splits the message at each comma, and keeps several copies until the client answers the challenge.
 const maxSCRAMBytes = 2 << 10
 
 // checkSCRAMSize fails the login if a client's message is too large.
@@ -50,8 +50,9 @@ func (c *Conn) checkSCRAMSize(mechanism amqp.Symbol, message []byte) error {
 
 // checkSCRAM runs the server side of a SCRAM exchange. It returns the server signature for the sasl-outcome.
 //
-// A conversation of the library checks one password. So the client's two messages are replayed for each password, in a
-// conversation with the same nonce and salt, and hence the same challenge.
+// A user can have several passwords, but a conversation of the scram library checks only one. So checkSCRAM replays the client's
+// two messages in a new conversation for each password. All conversations use the same nonce and salt, and therefore produce the
+// same challenge.
 func (c *Conn) checkSCRAM(init *amqp.SASLInit) ([]byte, error) {
 	clientFirst, err := c.firstResponse(init)
 	if err != nil {
@@ -90,7 +91,7 @@ type scramExchange struct {
 	clientFirst string
 }
 
-// start returns a conversation that awaits the client's proof, and its challenge.
+// start returns a conversation that awaits the client's proof, and the challenge to send to the client.
 func (x scramExchange) start(lookup func(user string) (SCRAMKeys, error)) (*scram.ServerConversation, string, error) {
 	server, err := x.hash.NewServer(func(user string) (scram.StoredCredentials, error) {
 		k, err := lookup(user)

@@ -6,11 +6,11 @@ import (
 	"github.com/posthouse/posthouse/router/common/queue"
 )
 
-// The writer finds its work in queues guarded by Conn.mu: dirty sessions and links have control frames to send, and
-// ready senders have transfers. Membership is only a hint; the writer checks the state again after popping an entry.
+// The writer finds work in queues that Conn.mu guards: dirty sessions and links have control frames to send, and ready senders
+// have transfers. An entry in a queue is only a hint, so the writer checks the state again after popping the entry.
 
-// Priority orders the senders of a connection when several have transfers to write. A lower priority still gets one
-// frame in 16, so it is never starved.
+// Priority orders the senders of a connection when several have transfers to write. A lower priority still gets one frame in 16,
+// so no sender starves.
 type Priority int8
 
 // Priorities for [Sender.SetPriority].
@@ -20,13 +20,13 @@ const (
 	PriorityHigh
 )
 
-// readyQueue holds the senders that have a transfer to write. It is round-robin within a priority.
+// readyQueue holds the senders that have a transfer to write. Senders of the same priority are served round-robin.
 type readyQueue struct {
 	byPriority [PriorityHigh - PriorityLow + 1]queue.FIFO[*Sender]
 	pops       uint
 }
 
-// starvationPeriod is the number of frames in which each priority gets at least one.
+// starvationPeriod is the length of a cycle, in frames. Each priority that has a ready sender gets at least one frame per cycle.
 const starvationPeriod = 16
 
 func (r *readyQueue) len() (n int) {
@@ -50,7 +50,7 @@ func (r *readyQueue) pop() *Sender {
 	}
 }
 
-// markDirtyLocked queues the session for the writer to send its control frames.
+// markDirtyLocked queues the session, so that the writer sends the session's control frames.
 func (s *Session) markDirtyLocked() {
 	if !s.dirty {
 		s.dirty = true
@@ -58,7 +58,7 @@ func (s *Session) markDirtyLocked() {
 	}
 }
 
-// markDirtyLocked queues the link, and its session, for the writer to send its control frames.
+// markDirtyLocked queues the link and its session, so that the writer sends the link's control frames.
 func (l *link) markDirtyLocked() {
 	if !l.dirty {
 		l.dirty = true
@@ -67,8 +67,8 @@ func (l *link) markDirtyLocked() {
 	l.session.markDirtyLocked()
 }
 
-// scheduleLocked adds the sender to the ready queue if it can write a frame, or to its session's blocked list if it
-// lacks only session window.
+// scheduleLocked adds the sender to the ready queue if the sender can write a frame, or to Session.blocked if only the session
+// window is missing.
 func (s *Sender) scheduleLocked() {
 	if s.ready || !s.sendableLocked() {
 		return
@@ -93,8 +93,7 @@ func (s *Sender) sendableLocked() bool {
 	return (s.credit > 0 || d.started) && (d.tap == nil || d.tap.ready() || d.remaining() > 0)
 }
 
-// removeBlockedLocked removes an ended sender from its session's blocked list, since the peer may never reopen the
-// window.
+// removeBlockedLocked removes an ended sender from Session.blocked, because the peer may never reopen the window.
 func (s *Sender) removeBlockedLocked() {
 	if !s.blocked {
 		return

@@ -17,22 +17,23 @@ type Sender struct {
 	credit     uint32 // link credit, relative to count
 	flows      uint32 // number of flows received; wraps
 	draining   bool   // the peer requested a drain
-	drained    bool   // Drained was called; respond when the queue is empty
+	drained    bool   // Drained was called; send the drain response when the queue is empty
 	drainReply bool   // the next flow is the drain response
 	available  uint32
 	properties map[amqp.Symbol]any // sent with the next flow
 
-	queue         queue.FIFO[*outDelivery] // not completely written, in order; only the first can have started
+	// queue holds the deliveries that are not completely written, in order. Only the first can have started.
+	queue         queue.FIFO[*outDelivery]
 	queuedBytes   int64
 	unsettled     list[outDelivery, *outDelivery]
 	nextTag       uint32
-	tagScratch    [4]byte // a local variable would be allocated for each delivery
+	tagScratch    [4]byte // avoids a heap allocation for each delivery's tag
 	framesWritten uint64
 	priority      Priority
 	ready         bool // in sendQueue.ready
 	blocked       bool // in Session.blocked
 
-	oldestSince time.Duration // when the first of unsettled became the first, after clockStart
+	oldestSince time.Duration // oldestSince is when unsettled.first became the oldest unsettled delivery, as an offset from clockStart.
 
 	receivedProperties map[amqp.Symbol]any // see ReceivedFlowProperties; owned by the reader
 
@@ -58,8 +59,8 @@ func (s *Sender) SetPriority(p Priority) {
 	s.priority = min(max(p, PriorityLow), PriorityHigh)
 }
 
-// Credit returns the number of deliveries that Send would accept now; large messages can fill the queue sooner. It is 0
-// if the link has no credit, the send queue is full (see Config.SendQueue), or the link has ended.
+// Credit returns the number of deliveries that Send would accept now, although large messages can fill the queue sooner. The
+// result is 0 if the link has no credit, the send queue is full (see Config.SendQueue), or the link has ended.
 func (s *Sender) Credit() uint32 {
 	c := s.Conn()
 	c.mu.Lock()
@@ -67,7 +68,8 @@ func (s *Sender) Credit() uint32 {
 	return s.creditLocked()
 }
 
-// Requested returns the credit that the peer has given. Unlike Credit, it does not depend on whether the link can send.
+// Requested returns the link credit that the peer has granted. Unlike Credit, the result does not depend on whether the link can
+// send.
 func (s *Sender) Requested() uint32 {
 	c := s.Conn()
 	c.mu.Lock()
@@ -75,12 +77,13 @@ func (s *Sender) Requested() uint32 {
 	return s.credit
 }
 
-// canSendNewLocked reports whether the attaches allow deliveries. An incomplete unsettled map forbids them (2.7.3).
+// canSendNewLocked reports whether the attach exchange allows new deliveries. A peer whose unsettled map is incomplete must not
+// get any (2.7.3).
 func (s *Sender) canSendNewLocked() bool {
 	return s.remote != nil && !s.pending && !s.remote.IncompleteUnsettled
 }
 
-// Draining reports whether the peer has requested a drain (2.6.7). The application should then send what it has and
+// Draining reports whether the peer has requested a drain (2.6.7). The application should then send the available messages and
 // call Drained.
 func (s *Sender) Draining() bool {
 	c := s.Conn()
@@ -89,11 +92,11 @@ func (s *Sender) Draining() bool {
 	return s.draining
 }
 
-// Drained completes a drain by returning the unused credit once the queued deliveries are written. The application must
-// call it when it has nothing more to send.
+// Drained completes a drain by returning the unused credit once the queued deliveries are written. The application must call
+// Drained when there is nothing more to send.
 //
-// It does nothing if the peer is not draining, or if a full send queue kept the application from using its credit. In
-// that case Handler.Credit is called later, with Draining still true.
+// Drained does nothing if the peer is not draining, or if a full send queue kept the application from using the credit. In the
+// second case Handler.Credit is called later, with Draining still true.
 func (s *Sender) Drained(b *Batch) {
 	c := s.Conn()
 	c.mu.Lock()
@@ -101,7 +104,7 @@ func (s *Sender) Drained(b *Batch) {
 	s.drainedLocked(b)
 }
 
-// Flows returns the number of flows that the peer has sent for this link, for use with DrainedAt. It wraps.
+// Flows returns the number of flows that the peer has sent for this link, for use with DrainedAt. The count wraps around.
 func (s *Sender) Flows() uint32 {
 	c := s.Conn()
 	c.mu.Lock()
@@ -109,9 +112,9 @@ func (s *Sender) Flows() uint32 {
 	return s.flows
 }
 
-// DrainedAt is Drained for an application that answers a drain asynchronously. flows is what Flows returned before the
-// application read the credit. If the peer has sent a flow since, DrainedAt does nothing, because that flow may begin
-// another drain. Handler.Credit reports it.
+// DrainedAt is like Drained, for an application that answers a drain asynchronously. flows is the value that Flows returned
+// before the application read the credit. If the peer has sent another flow since then, DrainedAt does nothing, because that flow
+// may begin another drain. Handler.Credit reports the new flow.
 func (s *Sender) DrainedAt(flows uint32, b *Batch) {
 	c := s.Conn()
 	c.mu.Lock()
@@ -138,9 +141,9 @@ func (s *Sender) SetAvailable(n uint32) {
 	s.available = n
 }
 
-// SetFlowProperties sends the peer a flow with the given properties (2.7.4), after any delivery that is partly written.
-// If it is called again before the flow is written, only the last properties are sent. They are omitted if they exceed
-// the peer's frame size. The caller must not modify the map afterwards.
+// SetFlowProperties sends the peer a flow with the given properties (2.7.4), after any delivery that is partly written. If
+// SetFlowProperties is called again before the flow is written, only the last properties are sent. Properties that exceed the
+// peer's frame size are omitted. The caller must not modify the map afterwards.
 func (s *Sender) SetFlowProperties(properties map[amqp.Symbol]any, b *Batch) {
 	c := s.Conn()
 	c.mu.Lock()
@@ -154,12 +157,12 @@ func (s *Sender) SetFlowProperties(properties map[amqp.Symbol]any, b *Batch) {
 	c.signalWriterLocked(b)
 }
 
-// ReceivedFlowProperties returns the latest properties in the flows that Handler.Credit reports, or nil. It may be called
-// only within that method.
+// ReceivedFlowProperties returns the latest properties in the flows that Handler.Credit reports, or nil. It may be called only
+// within Handler.Credit.
 func (s *Sender) ReceivedFlowProperties() map[amqp.Symbol]any { return s.receivedProperties }
 
-// Queued returns the number of deliveries that are not completely written, and their unwritten payload bytes. They may
-// be waiting for the socket, the session window, or credit that the peer revoked.
+// Queued returns the number of deliveries that are not completely written, and their unwritten payload bytes. These deliveries
+// may be waiting for the socket, the session window, or credit that the peer revoked.
 func (s *Sender) Queued() (deliveries int, bytes int64) {
 	c := s.Conn()
 	c.mu.Lock()
@@ -174,7 +177,7 @@ func (s *Sender) Outstanding() int {
 	defer c.mu.Unlock()
 	n := s.queue.Len() + s.unsettled.n
 	if s.withinDeliveryLocked() && !s.queue.Front().settled {
-		n-- // counted in both
+		n-- // a partly written delivery is both queued and unsettled
 	}
 	return n
 }
@@ -203,12 +206,12 @@ func (s *Sender) presettleLocked(requested bool) bool {
 	return requested
 }
 
-// Send queues a delivery and returns a reference to it. It retains o.Message, takes ownership of o.Tap and copies the
-// other byte slices, so the caller may reuse o. A small delivery may count as written at once. If it is also
+// Send queues a delivery and returns a reference to the delivery. Send retains o.Message, takes ownership of o.Tap and copies the
+// other byte slices, so the caller may reuse o. A small delivery may count as written immediately. If such a delivery is
 // pre-settled, the reference is zero.
 //
-// The error is [ErrNoCredit], [ErrClosed], [ErrTooLarge], [ErrAborted] or [ErrInvalidTag]. After an error nothing is
-// queued, the caller still owns o.Tap, and no Outcome follows.
+// The error is [ErrNoCredit], [ErrClosed], [ErrTooLarge], [ErrAborted] or [ErrInvalidTag]. After an error nothing is queued, the
+// caller still owns o.Tap, and no Outcome follows.
 func (s *Sender) Send(o *Outgoing, b *Batch) (SendRef, error) {
 	if len(o.Tag) > amqp.MaxTagSize {
 		return SendRef{}, ErrInvalidTag
@@ -220,7 +223,7 @@ func (s *Sender) Send(o *Outgoing, b *Batch) (SendRef, error) {
 }
 
 // SendSettled is like Send for several pre-settled deliveries, whose payloads are slices of m. It stops at the first error, and
-// returns how many it has queued.
+// returns the number of deliveries queued.
 func (s *Sender) SendSettled(m *Message, payloads [][]byte, b *Batch) (sent int) {
 	c := s.session.conn
 	c.mu.Lock()
@@ -306,9 +309,9 @@ func (s *Sender) Settle(ref SendRef, state amqp.DeliveryState, b *Batch) bool {
 	return true
 }
 
-// Abort withdraws a delivery that is not completely written. A partly written delivery is aborted (2.6.14); otherwise
-// the peer never sees it. An unsettled or tracked delivery gets an Outcome with Lost and Aborted set. Abort returns
-// false if it is too late.
+// Abort withdraws a delivery that is not completely written. A partly written delivery is aborted (2.6.14), and the peer never
+// sees a delivery that has not started. An unsettled or tracked delivery gets an Outcome with Lost and Aborted set. Abort returns
+// false if the delivery is already written or aborted, ref is stale, or the link has ended.
 func (s *Sender) Abort(ref SendRef) bool {
 	c := s.session.conn
 	d := ref.d
@@ -361,13 +364,13 @@ func (s *Sender) receiveFlowLocked(f *amqp.Flow) {
 		return
 	}
 	if f.LinkCredit.Set {
-		// 2.6.7: credit is relative to the receiver's delivery-count, which is the initial count, 0, if it has not seen
-		// the attach. Compute in 64 bits because some peers grant the full 32-bit range.
+		// 2.6.7: credit is relative to the receiver's delivery-count. A receiver that has not seen our attach sends none, which
+		// means the initial count, 0. Compute in 64 bits because some peers grant the full 32-bit range.
 		peerCount := f.DeliveryCount.Or(0)
 		credit := int64(f.LinkCredit.Value) - int64(serialDistance(peerCount, s.count))
 		if s.withinDeliveryLocked() && peerCount == s.count+1 {
-			// Proton counts a delivery at its first frame, so its link-credit excludes the one that is partly written. We
-			// take that credit at the last frame, and must not take it twice.
+			// Proton counts a delivery at the first frame, so Proton's link-credit already excludes the partly written delivery.
+			// We deduct that credit at the last frame, and must not deduct it twice.
 			credit++
 		}
 		oldCredit := s.credit
@@ -379,7 +382,8 @@ func (s *Sender) receiveFlowLocked(f *amqp.Flow) {
 	}
 	s.flows++
 	s.draining = f.Drain
-	// An answer that is not written yet was for the previous credit. The application answers again after Handler.Credit.
+	// A drain response that is not written yet applied to the previous credit, so cancel the response. The application calls
+	// Drained again after Handler.Credit.
 	s.drained = false
 	s.scheduleLocked()
 	if s.creditEventQueued.CompareAndSwap(false, true) {

@@ -12,15 +12,15 @@ type outDelivery struct {
 	id            uint32 // valid once started
 	started       bool   // the first frame is written
 	finished      bool   // the last frame is written
-	settled       bool   // sent settled, or settled since
+	settled       bool   // sent settled, or settled later
 	presettled    bool   // sent settled
 	tracked       bool   // sent settled, but Outgoing.Track requires an Outcome
 	holdSettle    bool
-	hasState      bool   // the peer has sent a disposition for it
+	hasState      bool   // the peer has sent a disposition for the delivery
 	hasOutcome    bool   // the peer sent an outcome and waits for Sender.Settle
-	revoked       bool   // state replaces whatever outcome the peer sends
+	revoked       bool   // ended by Sender.Revoke, so state replaces the peer's outcome
 	aborted       bool   // the next frame is an aborted transfer
-	cookieRecords uint16 // Outgoing.CookieSize, in records
+	cookieRecords uint16 // Outgoing.CookieSize, in units of recordSize
 	messages      uint8  // see Outgoing.Messages
 	format        uint32
 	sent          int // bytes of prefix and tail written
@@ -50,7 +50,7 @@ func (s *Sender) adoptLocked(d *outDelivery, o *Outgoing) {
 	d.tracked = o.Track && d.settled
 }
 
-// startLocked gives a delivery its delivery-id, before its first frame is encoded.
+// startLocked assigns the delivery-id, before the delivery's first frame is encoded.
 func (s *Sender) startLocked(d *outDelivery) {
 	d.started = true
 	d.id = s.session.nextID
@@ -68,8 +68,8 @@ func (d *outDelivery) remaining() int { return len(d.prefix) + len(d.tail) - d.s
 // maxInlinePayload is the largest payload without a Message that is stored entirely in the prefix buffer.
 const maxInlinePayload = 4 << 10
 
-// takePayloadLocked retains or copies o's payload until it is written. Copies use pooled memory that is charged to the
-// Budget.
+// takePayloadLocked retains or copies o's payload, which must stay valid until the delivery is written. Copies use pooled memory
+// that is charged to the Budget.
 func (d *outDelivery) takePayloadLocked(o *Outgoing) {
 	budget := d.conn.cfg.Budget
 	n := len(o.Prefix)
@@ -99,8 +99,8 @@ func (d *outDelivery) takePayloadLocked(o *Outgoing) {
 	}
 }
 
-// newPrefixLocked returns a charged buffer for a prefix. Most prefixes are small and short-lived, so the connection
-// caches their buffers.
+// newPrefixLocked returns a buffer for a prefix, charged to the Budget. Most prefixes are small and short-lived, so the
+// connection caches the buffers.
 func (c *Conn) newPrefixLocked(size int) *Message {
 	if size <= 1<<minClass {
 		if m := c.records.freePrefixes.get(); m != nil {
@@ -157,8 +157,8 @@ func (s *Sender) settleLocked(d *outDelivery, state amqp.DeliveryState) {
 	s.markSettledLocked(d)
 }
 
-// markSettledLocked removes a started delivery from the unsettled tables. The record is freed now, or after its last
-// frame is written.
+// markSettledLocked removes a started delivery from the unsettled tables. If the last frame is not written yet, the writer frees
+// the record later.
 func (s *Sender) markSettledLocked(d *outDelivery) {
 	if !d.settled {
 		s.session.outUnsettled.remove(d.id)
@@ -172,8 +172,8 @@ func (s *Sender) markSettledLocked(d *outDelivery) {
 	}
 }
 
-// loseDeliveriesLocked empties the link when it ends. It queues a lost Outcome for each unsettled or tracked delivery,
-// and one Dropped event for the other unwritten ones.
+// loseDeliveriesLocked discards the link's deliveries when the link ends. It queues a lost Outcome for each unsettled or tracked
+// delivery, and a single Dropped event for the other unwritten deliveries.
 func (s *Sender) loseDeliveriesLocked() {
 	c := s.session.conn
 	lost := func(d *outDelivery) {
@@ -201,8 +201,8 @@ func (s *Sender) loseDeliveriesLocked() {
 	}
 }
 
-// dropQueueLocked releases the payloads of all queued deliveries. The deliveries stay queued until loseDeliveriesLocked
-// reports them.
+// dropQueueLocked releases the payloads of all queued deliveries. The records stay queued until loseDeliveriesLocked reports the
+// loss.
 func (s *Sender) dropQueueLocked() {
 	for _, d := range s.queue.All() {
 		s.dropPayloadLocked(d)
@@ -227,7 +227,7 @@ func (s *Sender) dropPayloadLocked(d *outDelivery) {
 	d.sent = 0
 }
 
-// newOutLocked allocates a delivery record and charges it to the Budget.
+// newOutLocked allocates a delivery record and charges the Budget.
 func (c *Conn) newOutLocked() *outDelivery {
 	c.records.outInUse++
 	c.chargeRecordsLocked(1)
@@ -245,7 +245,7 @@ func (c *Conn) releaseOutLocked(d *outDelivery) {
 	c.records.freeOut.put(d, maxFreeRecords)
 }
 
-// freeLocked recycles a delivery record, which makes references to it stale.
+// freeLocked recycles a delivery record, which makes the delivery's SendRefs stale.
 func (s *Sender) freeLocked(d *outDelivery) {
 	d.gen++
 	d.sender = nil

@@ -6,29 +6,32 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// Send normally queues a record, from which the writer later encodes frames. For a small delivery that
-// handover between two cores costs more than the encoding. So if the writer would send such a delivery next anyway,
-// Send encodes its frame into sendQueue.encoded, and the delivery counts as written from then on. The writer starts each
-// write with those frames, which keeps the order in which the frames were encoded.
+// This file is the fast path of Send for small deliveries. Send normally queues a record, from which the writer later encodes
+// frames. For a small delivery, that handoff between two cores costs more than the encoding. So if the payload is at most 512
+// bytes and the writer would send the delivery next anyway, Send encodes the frame into sendQueue.encoded, and the delivery
+// counts as written from then on. The writer starts each write with sendQueue.encoded, so frames are sent in the order in which
+// they were encoded.
 
 const (
-	// maxEncodedPayload limits the payloads that Send encodes. Larger ones are cheaper to share between receivers.
+	// maxEncodedPayload is the largest payload that Send encodes, in bytes. A larger payload is cheaper to share between
+	// receivers than to copy.
 	maxEncodedPayload = 512
 	// maxTransferOverhead bounds the size of a frame header and a transfer without a state.
 	maxTransferOverhead = 80
 )
 
-// canEncodeLocked reports whether o, which has credit and size bytes of payload, may bypass the queue. It must not
-// overtake any frame.
+// canEncodeLocked reports whether o, which has credit and size bytes of payload, may bypass the queue. The delivery must not
+// overtake any queued frame.
 func (s *Sender) canEncodeLocked(o *Outgoing, size int) bool {
 	c := s.session.conn
 	if o.Tap != nil || o.State != nil || c.writer.smallWrites {
-		// The size of a stream or a state is not known here, and a frugal writer has no memory for the buffer.
+		// The size of a Stream or a state is not known here, and a writer with smallWrites has no memory for the buffer.
 		return false
 	}
 	settled := s.presettleLocked(o.Settled)
 	if settled && (o.Track || c.cfg.Internal) {
-		// Track and Handler.Dropped report whether a pre-settled delivery has left the queue.
+		// Track and Handler.Dropped report whether a pre-settled delivery has left the queue, so the delivery needs a queued
+		// record.
 		return false
 	}
 	if !settled && !c.writer.parked {
@@ -43,8 +46,8 @@ func (s *Sender) canEncodeLocked(o *Outgoing, size int) bool {
 	return small && fits && sendable && isNext
 }
 
-// encodeLocked appends o's only frame to sendQueue.encoded, and accounts for it as the writer would. The reference is zero for a
-// pre-settled delivery, which needs no record.
+// encodeLocked appends o's only frame to sendQueue.encoded, and updates the counters as the writer would. The reference is zero
+// for a pre-settled delivery, which needs no record.
 func (s *Sender) encodeLocked(o *Outgoing, size int) (ref SendRef) {
 	session, c := s.session, s.session.conn
 	t := amqp.Transfer{Handle: s.handle, DeliveryID: amqp.Some(session.nextID), DeliveryTag: o.Tag, MessageFormat: amqp.Some(o.Format)}

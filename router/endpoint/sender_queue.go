@@ -1,15 +1,18 @@
 package endpoint
 
-// Send queue limits. Link credit expresses what the peer's application accepts, and the session window what its session
-// accepts (2.5.6). A peer may grant a million credits but no window, or stop reading. Deliveries queued beyond the
-// window would then stay in the connection indefinitely, outside the application's limits. So the queue admits only
-// enough beyond the window to keep the writer busy, and the application holds the remainder.
+// Send queue limits. Link credit says how much the peer's application accepts, and the session window says how much the peer's
+// session accepts (2.5.6). A peer may grant a million credits but no window, or stop reading. Deliveries queued beyond the window
+// would then stay in the connection indefinitely, outside the application's limits. So the queue admits only enough deliveries
+// beyond the window to keep the writer busy, and the application holds the remainder.
+//
+// For example, with the default Config.SendQueue of 1024, a link queues up to 1024 deliveries if the window is closed, 1524 if
+// the window is 500 frames, and never more than 5120.
 
-// queueCapacity records that the application was limited by the send queue rather than by link credit. When the queue
-// has drained, Handler.Credit is called as if the peer had granted credit.
+// queueCapacity records that the application was limited by the send queue rather than by link credit. When the queue has room
+// again, Handler.Credit is called as if the peer had granted credit.
 type queueCapacity struct {
 	refused   bool  // Send failed because the queue was full
-	reported  bool  // Credit returned the free capacity; remaining is valid
+	reported  bool  // Credit returned the queue's free capacity, so remaining is valid
 	remaining int64 // the reported capacity minus later Sends; may be negative
 }
 
@@ -23,8 +26,8 @@ func (r *queueCapacity) exhausted() bool { return r.refused || (r.reported && r.
 // SendQueueBytes. A peer with a huge window may still not read.
 const maxWindowFactor = 4
 
-// exhaustedSendQueue replaces SendQueue while a client's Budget is exhausted. Each queued delivery has a record of its
-// own, so a few shared messages could otherwise take any amount of memory on many links.
+// exhaustedSendQueue replaces SendQueue while a client's Budget is exhausted. Each queued delivery needs a separate record, so a
+// few messages that are shared by many links could otherwise take any amount of memory.
 const exhaustedSendQueue = 8
 
 // queueLimitsLocked returns the current limits of the send queue.
@@ -64,7 +67,7 @@ func (s *Sender) creditLocked() uint32 {
 	if int64(allowed) <= free {
 		return allowed
 	}
-	// With several callers, track the smallest capacity reported, so that none misses the notification.
+	// If there are several callers, track the smallest capacity reported, so that no caller misses the notification.
 	if s.capacity.reported {
 		s.capacity.remaining = min(s.capacity.remaining, free)
 	} else {
@@ -74,8 +77,9 @@ func (s *Sender) creditLocked() uint32 {
 	return uint32(free)
 }
 
-// notifyCapacityLocked queues a Credit event for an application that was limited by the send queue. To batch
-// notifications, it waits until the queue is at most half full and the application knows of at most half its capacity.
+// notifyCapacityLocked queues a Credit event for an application that was limited by the send queue. To batch notifications, the
+// event is delayed until the queue is at most half full. Unless a Send has failed, the event also waits until
+// queueCapacity.remaining is at most half of the limit, because until then the application can still send.
 func (s *Sender) notifyCapacityLocked() {
 	if !s.capacity.refused && !s.capacity.reported {
 		return

@@ -5,18 +5,19 @@ import "github.com/posthouse/posthouse/router/amqp"
 // Revoked describes a delivery ended by [Sender.Revoke].
 type Revoked struct {
 	Cookie any
-	// Sent reports that the delivery was completely written. Otherwise it was withdrawn as by [Sender.Abort].
+	// Sent reports that the delivery was completely written. Otherwise the delivery was withdrawn as by [Sender.Abort].
 	Sent bool
 }
 
-// Revoke ends the deliveries that have no outcome yet and whose cookie satisfies match. Those that are completely
-// written are settled with state, an outcome that the peer did not ask for (2.6.12, 3.4.5). The others are canceled.
-// match runs under the connection's lock, so it must not block or call into the connection.
+// Revoke ends the deliveries that have no outcome yet and whose cookie satisfies match. A completely written delivery is settled
+// with state, an outcome that the peer did not ask for (2.6.12, 3.4.5). The other deliveries are canceled. match runs under the
+// connection's lock, and must not block or call into the connection.
 //
-// With awaitOutcome, a delivery is settled only after the peer's own outcome, which is reported with Outcome.Revoked. That
-// always applies to one sent with HoldSettle: go-amqp accepts one disposition per delivery, and would wait forever for a second.
+// With awaitOutcome, a delivery is settled only after the peer's own outcome, which is reported with Outcome.Revoked. A delivery
+// that was sent with HoldSettle always waits in this way, because go-amqp accepts one disposition per delivery, and would wait
+// forever for a second.
 //
-// deferred is the number of revoked deliveries on the link that still await the peer's outcome. Only they produce an
+// deferred is the number of revoked deliveries on the link that still await the peer's outcome. Only these deliveries produce an
 // Outcome.
 func (s *Sender) Revoke(match func(any) bool, state amqp.DeliveryState, awaitOutcome bool, b *Batch) (revoked []Revoked, deferred int) {
 	c := s.session.conn
@@ -59,9 +60,9 @@ func (s *Sender) Revoke(match func(any) bool, state amqp.DeliveryState, awaitOut
 // forgotten replaces the cookie of a delivery whose Outcome is suppressed.
 type forgotten struct{}
 
-// Forget settles a delivery without waiting for the peer's outcome (2.6.12). A delivery that is not completely written is
-// still sent, and then settled without a state. No Outcome follows. Forget returns false if the delivery is already
-// settled or lost; its Outcome is then reported as usual.
+// Forget settles a delivery without waiting for the peer's outcome (2.6.12). A delivery that is not completely written is still
+// sent, and then settled without a state. No Outcome follows. Forget returns false if the delivery is already settled or lost, in
+// which case the Outcome is reported as usual.
 func (s *Sender) Forget(ref SendRef, state amqp.DeliveryState, b *Batch) bool {
 	c, d := s.session.conn, ref.d
 	if d == nil || d.conn != c {

@@ -42,8 +42,8 @@ type Session struct {
 	incomingWindow
 	nextIncoming       uint32
 	transfers          uint64 // transfer frames received
-	transfersAtFlow    uint64 // transfers when the peer's last flow arrived
-	nextOutgoingAtFlow uint32 // nextOutgoing when the peer's last flow arrived
+	transfersAtFlow    uint64 // the value of transfers when the peer's last flow arrived
+	nextOutgoingAtFlow uint32 // the value of nextOutgoing when the peer's last flow arrived
 	received           bool   // lastID is valid
 	lastID             uint32 // delivery-id of the last delivery started
 
@@ -61,14 +61,14 @@ type Session struct {
 	handleMax      uint32  // highest usable local handle
 	byHandle       []*link // by local handle
 	byRemote       []*link // by remote handle
-	remoteDetached []bool  // by remote handle: the peer has detached it and not reused it
+	remoteDetached []bool  // by remote handle: the peer has detached the handle and not reused it
 	byName         map[linkKey]*link
 	dirtyLinks     queue.FIFO[*link]
 }
 
 type linkKey struct {
 	name string
-	role amqp.Role // local
+	role amqp.Role // this side's role
 }
 
 // Conn returns the connection that the session belongs to.
@@ -81,8 +81,8 @@ func (s *Session) Data() any { return s.data }
 // Handler.Begun or before the session is shared with other goroutines.
 func (s *Session) SetData(v any) { s.data = v }
 
-// End ends the session and all its links (2.5.2), sending err to the peer if it is not nil. Unwritten deliveries are
-// lost. Handler.Detached and Handler.Ended are called when the peer responds.
+// End ends the session and all its links (2.5.2). A non-nil err is sent to the peer. Unwritten deliveries are lost.
+// Handler.Detached and Handler.Ended are called when the peer responds.
 func (s *Session) End(err *amqp.Error) {
 	s.conn.mu.Lock()
 	defer s.conn.mu.Unlock()
@@ -105,15 +105,15 @@ func (s *Session) endLocked(err *amqp.Error) {
 	s.conn.signalWriterLocked(nil)
 }
 
-// failLocked ends the session with an error (2.5.4) and notifies the Handler without waiting for the peer. Only the
-// reader calls it.
+// failLocked ends the session with an error (2.5.4) and notifies the Handler without waiting for the peer. Only the reader calls
+// failLocked.
 func (s *Session) failLocked(err *amqp.Error) {
 	s.endLocked(err)
 	s.notifyEndedLocked(err)
 }
 
-// notifyEndedLocked queues the Detached and Ended events, at most once. The session keeps its channel until both sides
-// have sent end. Only the reader calls it.
+// notifyEndedLocked queues the Detached and Ended events, at most once. The session keeps its channel until both sides have sent
+// end. Only the reader calls notifyEndedLocked.
 func (s *Session) notifyEndedLocked(err *amqp.Error) {
 	if s.notified {
 		return
@@ -142,7 +142,7 @@ func (s *Session) receiveBeginLocked(channel uint16, b *amqp.Begin) {
 	s.remoteChannel = channel
 	s.remote = b
 	s.nextIncoming = b.NextOutgoingID
-	// Transfers sent before the peer's begin count against its window.
+	// Transfers that were sent before the peer's begin arrived count against the peer's window.
 	s.remoteWindow = remainingWindow(0, b.IncomingWindow, s.nextOutgoing)
 	s.handleMax = min(s.handleMax, b.HandleMax)
 	s.needBegin = !s.initiated
@@ -174,7 +174,7 @@ func remainingWindow(from, window, next uint32) uint32 {
 func (s *Session) receiveLocked(code uint64, body []byte) bool {
 	rd := &s.conn.rd
 	if s.needEnd || s.endSent {
-		// 2.5.5, DISCARDING: only the peer's end matters, even a malformed one.
+		// 2.5.5, DISCARDING: ignore all frames but the peer's end, which counts even if malformed.
 		if code == amqp.CodeEnd {
 			s.receiveEndLocked(nil)
 		}
@@ -243,9 +243,9 @@ func (s *Session) receiveEndLocked(err *amqp.Error) {
 	s.releaseLocked()
 }
 
-// unsentErrorLocked returns an error that ended the session or one of its incoming links and has not been written yet.
-// Detach frames are not written after the peer's end or close, so our end or close carries the error instead.
-// Otherwise a pipelining sender (2.4.2) would see a clean close although its messages were discarded.
+// unsentErrorLocked returns an error that ended the session or an incoming link, and has not been written yet. Detach frames are
+// not written after the peer's end or close, so our end or close carries the error instead. Otherwise a pipelining sender (2.4.2)
+// would see a clean close although its messages were discarded.
 func (s *Session) unsentErrorLocked() *amqp.Error {
 	if s.endSent {
 		return nil
@@ -273,7 +273,7 @@ func (s *Session) releaseLocked() {
 	}
 }
 
-// abandonLocked ends a locally initiated session whose begin has not been sent and cannot be.
+// abandonLocked ends a locally initiated session whose begin has not been sent and can never be sent.
 func (s *Session) abandonLocked(err *amqp.Error) {
 	s.notifyEndedLocked(err)
 	s.needBegin = false
@@ -318,7 +318,8 @@ func (s *Session) receiveFlowLocked(f *amqp.Flow) {
 	}
 }
 
-// linkLocked returns the link with the peer's handle. If there is none, it fails the session and returns nil.
+// linkLocked returns the link with the peer's handle. If the handle is not attached, linkLocked fails the session and returns
+// nil.
 func (s *Session) linkLocked(handle uint32) *link {
 	if int64(handle) < int64(len(s.byRemote)) && s.byRemote[handle] != nil {
 		return s.byRemote[handle]
@@ -360,7 +361,7 @@ func (s *Session) newHandleLocked() (uint32, bool) {
 	if i < 0 {
 		i = len(s.byHandle)
 	}
-	if int64(i) > int64(s.handleMax) { // a free slot can exceed handleMax if the peer's begin lowered it
+	if int64(i) > int64(s.handleMax) { // A free slot can exceed handleMax if the peer's begin lowered handleMax.
 		return 0, false
 	}
 	if i == len(s.byHandle) {

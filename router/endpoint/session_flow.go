@@ -8,12 +8,13 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// Incoming session flow control (2.5.6). The window counts frames of any size, but memory must be bounded in bytes, and
-// a window sized for the largest frames would throttle a peer that sends small messages. The window is therefore
-// Config.WindowBytes, and any loan (session_loan.go), divided by the recent frame size.
+// Incoming session flow control (2.5.6). The window counts frames of any size, but memory must be bounded in bytes, and a window
+// sized for the largest frames would throttle a peer that sends small messages. The window is therefore Config.WindowBytes, plus
+// any loan (session_loan.go), divided by the recent frame size. For example, with a WindowBytes of 1 MiB, the window is 16 frames
+// of 64 KiB, or 1024 frames of 1 KiB.
 //
-// A granted window is reduced only when a loan expires. If transfers are on their way, some peers then underflow an unsigned
-// counter, and ignore the window until the next flow.
+// A granted window is reduced only when a loan expires. If transfers are in flight during a reduction, some peers underflow an
+// unsigned counter, and ignore the window until the next flow.
 
 // incomingWindow is the state of a session's incoming window. The backpressure counters are updated by Taps on other
 // connections; the other fields are guarded by Conn.mu.
@@ -30,14 +31,14 @@ type incomingWindow struct {
 	backpressure
 }
 
-// backpressure counts the Streams of one source whose Taps are too far behind.
+// backpressure counts the Streams of one streamSource whose Taps are too far behind.
 type backpressure struct {
 	lagging atomic.Int32 // Streams with a lagging Tap, plus Throttle calls; the window is not renewed while positive
 	overrun atomic.Int32 // Streams with an overrun Tap; the reader pauses while positive
 }
 
-// Backpressured reports whether the engine may be keeping the peer from sending on this session, by not renewing its
-// window or by not reading the socket because of a lagging [Tap] or the Budget.
+// Backpressured reports whether the engine may be keeping the peer from sending on this session. The engine does so by not
+// renewing the window or by not reading the socket, because of a lagging [Tap] or the Budget.
 func (s *Session) Backpressured() bool {
 	c := s.conn
 	c.mu.Lock()
@@ -60,11 +61,11 @@ func (s *Session) waitsForTapsLocked() bool {
 
 const unlimitedWindow = math.MaxInt32
 
-// UnlimitWindows gives the connection's sessions an incoming window that never closes. Call it in Handler.Opened.
+// UnlimitWindows gives the connection's sessions an incoming window that never closes. Call UnlimitWindows in Handler.Opened.
 //
-// Memory stays bounded by the Budget, and the reader stops reading the socket while a Stream is too far ahead of its
-// Taps, which delays all sessions of the connection. If the peer also receives on this connection, the reader first
-// buffers up to half of the Budget to avoid a deadlock.
+// Memory stays bounded by the Budget, and the reader stops reading the socket while a Stream is too far ahead of its Taps, which
+// delays all sessions of the connection. If the peer also receives on this connection, the reader first buffers up to half of the
+// Budget to avoid a deadlock.
 func (c *Conn) UnlimitWindows() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -73,8 +74,8 @@ func (c *Conn) UnlimitWindows() {
 	c.cfg.WidenWindow = false
 }
 
-// Throttle stops renewing the session's incoming window, from a call with true until a matching one with false. Calls nest.
-// The peer may still use the window that it has.
+// Throttle(true) stops renewing the session's incoming window until a matching Throttle(false). Calls nest. The peer may still
+// use the window that was already granted.
 func (s *Session) Throttle(on bool) {
 	if on {
 		s.lagging.Add(1)
@@ -83,8 +84,8 @@ func (s *Session) Throttle(on bool) {
 	}
 }
 
-// adjustLagCount increments or decrements a Stream's count of Taps, n, and keeps streams equal to the number of Streams
-// whose count is positive. It reports whether streams dropped to zero.
+// adjustLagCount increments or decrements n, which counts the lagging or overrun Taps of one Stream. It keeps streams equal to
+// the number of Streams whose count is positive, and reports whether streams dropped to zero.
 func adjustLagCount(n *int, increment bool, streams *atomic.Int32) (none bool) {
 	if increment {
 		if *n++; *n == 1 {
@@ -113,7 +114,8 @@ func (s *Session) renewWindowLocked() {
 	s.slack = cfg.SessionWindow - min(s.window, cfg.SessionWindow)
 }
 
-// narrowWindowLocked reduces the window to its target, and tells the peer. What the peer was granted before stays tolerated.
+// narrowWindowLocked reduces the window to the target size, and schedules a flow. The difference moves to slack, so that
+// transfers within the old window are still tolerated.
 func (s *Session) narrowWindowLocked() {
 	target := s.targetWindowLocked()
 	if s.window <= target || !s.liveLocked() {
@@ -142,23 +144,24 @@ func (s *Session) targetWindowLocked() uint32 {
 			s.sampleBytes = 0
 		}
 	}
-	if !s.notified { // an ended session has repaid its loan for good
+	if !s.notified { // an ended session must not borrow again
 		s.borrowLocked(int64(cfg.SessionWindow)*int64(s.avgPayload) - cfg.WindowBytes)
 	}
 	frames := max(uint64(cfg.WindowBytes+s.loan.bytes)/s.avgPayload, minWindow)
 	return uint32(min(frames, uint64(cfg.SessionWindow)))
 }
 
-// mustPauseLocked reports whether the reader must pause until the session's Streams drain. Internal connections never
-// pause: their peers respect the window, and their other sessions must continue.
+// mustPauseLocked reports whether the reader must pause until the session's Streams drain. An internal connection never pauses,
+// because the peer respects the window, and the connection's other sessions must continue.
 func (s *Session) mustPauseLocked() bool {
 	s.paused = !s.conn.cfg.Internal && (s.overrun.Load() > 0 || (s.paused && s.lagging.Load() > 0)) && !s.conn.readsAheadLocked()
 	return s.paused
 }
 
-// readsAheadLocked reports whether the reader should buffer a Stream that is too far ahead instead of pausing. A peer with
-// unlimited windows may have written a whole message in front of the flow that its own consumer needs to receive that
-// message, so pausing would deadlock. Buffering stops when the Budget is crowded.
+// readsAheadLocked reports whether the reader should buffer a Stream that is too far ahead of its Taps, instead of pausing.
+// Pausing could deadlock a peer that has unlimited windows and also consumes the message on this connection: the peer may have
+// written the whole message ahead of the flow that lets its consumer receive, so a paused reader would never reach that flow.
+// Buffering stops when the Budget is under memory pressure.
 func (c *Conn) readsAheadLocked() bool {
 	if c.cfg.SessionWindow != unlimitedWindow || c.cfg.Budget == nil || c.cfg.Budget.UnderPressure() {
 		return false
@@ -183,8 +186,8 @@ func (rd *reader) awaitTaps() {
 	}
 }
 
-// consumeWindowLocked accounts for one transfer frame. If the window is exceeded, it fails the session and returns
-// false.
+// consumeWindowLocked accounts for one transfer frame. If the frame exceeds both the window and the slack, consumeWindowLocked
+// fails the session and returns false.
 func (s *Session) consumeWindowLocked(payload int) bool {
 	switch {
 	case s.window > 0:
@@ -211,7 +214,7 @@ func (s *Session) maybeRenewWindowLocked() {
 	}
 }
 
-// resume implements streamSource: it renews the window and wakes a paused reader.
+// resume implements streamSource by renewing the window and waking a paused reader.
 func (s *Session) resume() {
 	c := s.conn
 	c.mu.Lock()

@@ -5,31 +5,36 @@ import (
 	"time"
 )
 
-// A window of Config.WindowBytes limits a distant peer to that much per round trip, and Proton copies all of a large message
-// each time that the window reopens. So with Config.WidenWindow, a session that uses its window quickly borrows a wider one.
+// Window loans. A window of Config.WindowBytes limits a distant peer to that many bytes per round trip, and Proton copies all of
+// a large message each time that the window reopens. So with Config.WidenWindow, a session that uses its window quickly borrows
+// extra window, called a loan.
 //
-// The loans of all sessions share a part of the spare memory, and each byte that arrives repays one. Giving every session a
-// wide window was rejected: a few publishers then filled the memory during an outage, and could be stopped only by not
-// reading their connections. Growing it slowly, as TCP does, was rejected too, because the first round trips cost Proton the
-// most.
+// The spare memory is half of the Budget's limit, minus the bytes in use. All loans together take at most half of the spare
+// memory, and a session borrows half of the amount that the other sessions have left. For example, with an unused Budget of 256
+// MiB, loans can total 64 MiB: the first busy session borrows up to 32 MiB, and the second up to 16 MiB. Each byte that arrives
+// repays one byte of the loan.
 //
-// A session that is no longer busy loses its loan, or a pool of idle connections would hold all that there is to lend. This is
-// the only time that a window shrinks. The peer may use the wide window before it reads the flow that narrows it. Its
-// transfers are then tolerated, as those of any peer that ignores the window.
+// Giving every session a wide window was rejected, because a few publishers then filled the memory during an outage, and could be
+// stopped only by not reading their connections. Growing the window slowly, as TCP does, was rejected because the first round
+// trips cost Proton the most.
+//
+// A session that is no longer busy loses its loan, because otherwise a pool of idle connections could hold all loans. This is the
+// only case in which a window shrinks. The peer may use the wide window before reading the flow that narrows the window. The
+// extra transfers are tolerated, as for any peer that ignores the window.
 
 // burstTime is the time within which a session must use half of Config.WindowBytes in order to borrow.
 const burstTime = time.Second
 
-// loanIdleTimeout is how long a session keeps its loan after it was last busy.
+// loanIdleTimeout is how long a session keeps its loan after the session was last busy.
 const loanIdleTimeout = 2 * time.Second
 
-// windowLoan is the part of a session's window beyond Config.WindowBytes. Conn.mu guards it.
+// windowLoan is the part of a session's window beyond Config.WindowBytes. It is guarded by Conn.mu.
 type windowLoan struct {
-	bytes      int64 // granted, and not yet received
+	bytes      int64 // borrowed, and not yet repaid by received bytes
 	burstBytes int64 // received since burstBegan
 	burstBegan time.Time
 	lastBusy   time.Time
-	expiry     *time.Timer // calls Session.expireLoan; nil if no call is due
+	expiry     *time.Timer // calls Session.expireLoan; nil if no call is scheduled
 }
 
 // received records a frame's payload, in bytes.
@@ -48,7 +53,7 @@ func (w *windowLoan) received(cfg *Config, payload int64, now time.Time) {
 // isBusy reports whether the latest burst was large enough to borrow.
 func (w *windowLoan) isBusy(cfg *Config) bool { return w.burstBytes >= cfg.WindowBytes/2 }
 
-// repay returns up to n bytes.
+// repay returns up to n bytes of the loan to the Budget.
 func (w *windowLoan) repay(budget *Budget, n int64) {
 	if n = min(n, w.bytes); n > 0 {
 		w.bytes -= n
@@ -66,15 +71,15 @@ func (w *windowLoan) end(budget *Budget) {
 	}
 }
 
-// borrowLocked raises the loan of a busy session to at most useful bytes. It takes half of what the other sessions have left, so that
-// the next one finds something too.
+// borrowLocked raises the loan of a busy session to at most maxBytes. The session takes only half of the amount that the other
+// sessions have left, so that the next session can borrow too.
 func (s *Session) borrowLocked(maxBytes int64) {
 	cfg, w := &s.conn.cfg, &s.loan
 	if !cfg.WidenWindow || !w.isBusy(cfg) {
 		return
 	}
 	budget := cfg.Budget
-	spare := budget.limit/2 - budget.used.Load() // before any user is Crowded
+	spare := budget.limit/2 - budget.used.Load() // bytes left before any user is under memory pressure
 	lentToOthers := budget.lentToWindows.Load() - w.bytes
 	available := spare/2 - lentToOthers
 	if more := min(available/2, maxBytes) - w.bytes; more > 0 {
@@ -100,7 +105,8 @@ func (s *Session) expireLoan() {
 	}
 	isWithinMessage := func(l *link) bool { return l != nil && l.rcv != nil && l.rcv.cur.open }
 	if s.backpressuredLocked() || slices.ContainsFunc(s.byHandle, isWithinMessage) {
-		// The peer is not idle. It is held back, or it is Proton, which stops for seconds to copy a large message.
+		// The peer is not idle. Either the peer is under backpressure, or it is in the middle of a message: Proton stops for
+		// seconds to copy a large message.
 		s.loan.expiry.Reset(loanIdleTimeout)
 		return
 	}

@@ -19,7 +19,7 @@ func socketBytesAcked(socket syscall.RawConn) (bytes uint64, ok bool) {
 	return bytes, ok && err == nil
 }
 
-// socketRetransmits reports whether TCP's retransmission timeout has expired since the last acknowledgement.
+// socketRetransmits reports whether TCP's retransmission timeout has expired since the last acknowledgment.
 func socketRetransmits(socket syscall.RawConn) (retransmits bool) {
 	_ = socket.Control(func(fd uintptr) { // fails only for a closed socket
 		info, err := unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO)
@@ -28,7 +28,7 @@ func socketRetransmits(socket syscall.RawConn) (retransmits bool) {
 	return retransmits
 }
 
-// socketPeerClosed reports whether the TCP peer has closed or reset the connection, even if its data is still unread.
+// socketPeerClosed reports whether the TCP peer has closed or reset the connection, even if received data is still unread.
 func socketPeerClosed(socket syscall.RawConn) (closed bool) {
 	err := socket.Control(func(fd uintptr) {
 		info, err := unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO)
@@ -37,7 +37,8 @@ func socketPeerClosed(socket syscall.RawConn) (closed bool) {
 	return closed || err != nil
 }
 
-// socketIsResponsive reports whether the TCP peer has answered all probes and data, or anything within the tolerance.
+// socketIsResponsive reports whether TCP has no unanswered probe or retransmission, or received the peer's last acknowledgment
+// less than tolerance ago.
 func socketIsResponsive(socket syscall.RawConn, tolerance time.Duration) (answers bool) {
 	_ = socket.Control(func(fd uintptr) { // fails only for a closed socket
 		info, err := unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO)
@@ -60,7 +61,7 @@ func setSocketKeepalive(socket syscall.RawConn, interval time.Duration) {
 	})
 }
 
-// limitSocketUnsent limits the kernel's queue of unsent bytes, where urgent frames cannot overtake.
+// limitSocketUnsent limits the kernel's queue of unsent bytes, because an urgent frame cannot overtake the bytes in that queue.
 func limitSocketUnsent(socket syscall.RawConn) {
 	const unsent = 64 << 10
 	_ = socket.Control(func(fd uintptr) {
@@ -68,7 +69,7 @@ func limitSocketUnsent(socket syscall.RawConn) {
 	})
 }
 
-// resetSocketOnClose makes closing the socket discard its unsent bytes, and send a reset.
+// resetSocketOnClose makes a later close of the socket discard the unsent bytes and send a TCP reset.
 func resetSocketOnClose(socket syscall.RawConn) {
 	_ = socket.Control(func(fd uintptr) { // fails only for a closed socket
 		_ = unix.SetsockoptLinger(int(fd), unix.SOL_SOCKET, unix.SO_LINGER, &unix.Linger{Onoff: 1})

@@ -7,9 +7,11 @@ import (
 	"github.com/posthouse/posthouse/router/common/queue"
 )
 
-// A Stream is a large message that can be forwarded while it is still being received. Handler.Delivered announces it
-// once it exceeds Config.StreamThreshold, and Handler.StreamEnded reports its end. It buffers only the bytes from the
-// slowest [Tap] onwards. Its methods do not block and, except for Data and SetData, are safe for concurrent use.
+// A Stream is a large message that can be forwarded while it is still being received. Handler.Delivered announces the Stream once
+// the message exceeds Config.StreamThreshold, and Handler.StreamEnded reports the end. A Stream buffers only the bytes from the
+// slowest [Tap] onwards. For example, if 50 MiB have arrived and the slowest Tap has read 49 MiB, about 1 MiB is in memory.
+//
+// The methods of Stream do not block and, except for Data and SetData, are safe for concurrent use.
 type Stream struct {
 	receiver      *Receiver     // nil for a Feed
 	source        streamSource  // the receiver's session, or the Feed
@@ -20,14 +22,14 @@ type Stream struct {
 	eventQueued   bool // a growth event is queued; guarded by the receiver's Conn.mu
 
 	checker   *amqp.StreamChecker // nil unless the remaining frames are checked; guarded by the receiver's Conn.mu
-	malformed error               // the defect of the first part; immutable
+	malformed error               // the defect that was found in the first part, or nil; immutable
 
-	// mu is acquired after Conn.mu. Only holders.mu may be acquired under it.
+	// mu is acquired after Conn.mu. Only holders.mu may be acquired while mu is held.
 	mu          sync.Mutex
 	segments    queue.FIFO[segment]
 	first       int   // sequence number of the first buffered segment
 	size        int64 // bytes received; written with the receiver's Conn.mu held as well
-	loan        int64 // the largest windowLoan of the session meanwhile, by which a Tap may lag further
+	loan        int64 // the session's largest windowLoan so far, which adds to overrunMargin
 	state       streamState
 	delivered   bool // Handler.Delivered has returned, so bytes that no Tap needs are dropped
 	taps        []*Tap
@@ -35,7 +37,7 @@ type Stream struct {
 	overrunTaps int // taps with overrun set
 }
 
-// A streamSource produces the bytes of Streams, and is subject to their backpressure.
+// A streamSource produces the bytes of Streams, and must slow down while a Tap lags.
 type streamSource interface {
 	// resume is called, with no lock held, when none of the source's Streams has a lagging Tap any more.
 	resume()
@@ -60,7 +62,7 @@ const (
 // segmentSize is the size of the buffers into which small frames are coalesced.
 const segmentSize = 64 << 10
 
-// newStream returns a Stream that starts with head, and takes over the caller's reference to it.
+// newStream returns a Stream that starts with head, and takes over the caller's reference to head.
 func newStream(r *Receiver, head *Message) *Stream {
 	cfg := &r.session.conn.cfg
 	st := &Stream{receiver: r, source: r.session, pressure: &r.session.backpressure,
@@ -70,18 +72,19 @@ func newStream(r *Receiver, head *Message) *Stream {
 	return st
 }
 
-// announce returns a reference to the first part, for Handler.Delivered. No Tap exists yet.
+// announce returns a new reference to the first part of the message, for Handler.Delivered. No Tap exists yet.
 func (st *Stream) announce() *Message {
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	head := st.segments.Front().m
-	// Every Tap starts behind by what was read ahead, although the sender kept to its window.
+	// Every Tap starts with a lag of the bytes that were read ahead. That lag is not an overrun, because the sender respected the
+	// window.
 	st.overrunMargin += st.size - int64(len(head.data))
 	return head.Retain()
 }
 
-// join ends a Stream that has not been announced, and returns its bytes followed by last. Collecting segments and copying them once
-// needs half the memory of a buffer that grows by doubling.
+// join ends a Stream that has not been announced, and returns the Stream's bytes followed by last. Collecting segments and
+// copying once at the end needs half the memory of a buffer that grows by doubling.
 func (st *Stream) join(last []byte, budget *Budget) *Message {
 	st.mu.Lock()
 	whole := allocMessage(int(st.size)+len(last), nil)
@@ -90,7 +93,7 @@ func (st *Stream) join(last []byte, budget *Budget) *Message {
 	}
 	whole.data = append(whole.data, last...)
 	st.mu.Unlock()
-	st.abort() // first, so that the bytes are not charged twice
+	st.abort() // release the segments first, so that the bytes are not charged twice
 	whole.budget = budget
 	budget.Charge(whole.charge)
 	return whole
@@ -99,8 +102,8 @@ func (st *Stream) join(last []byte, budget *Budget) *Message {
 // Receiver returns the link on which the message arrives.
 func (st *Stream) Receiver() *Receiver { return st.receiver }
 
-// Malformed returns the defect that [Receiver.CheckStreams] found in the first part of the message, if any. The Handler
-// must not forward such a message: the rest of it is not checked.
+// Malformed returns the defect that [Receiver.CheckStreams] found in the first part of the message, if any. The Handler must not
+// forward such a message, because the remaining bytes are not checked.
 func (st *Stream) Malformed() error { return st.malformed }
 
 // Data returns the value stored by SetData.
@@ -124,11 +127,11 @@ func (st *Stream) Complete() bool {
 	return st.state == streamComplete
 }
 
-// Tap returns a reader positioned at byte offset from. Until it is sent, the Tap may lag by maxLag bytes before it
+// Tap returns a reader positioned at byte offset from. Until the Tap is passed to [Sender.Send], a lag of more than maxLag bytes
 // causes backpressure.
 //
 // Tap returns nil if the message was aborted or the offset is not buffered. All received bytes are buffered during
-// Handler.Delivered, and afterwards only those that another Tap still needs.
+// Handler.Delivered, and afterwards only the bytes that another Tap still needs.
 func (st *Stream) Tap(from, maxLag int64) *Tap {
 	st.mu.Lock()
 	defer st.mu.Unlock()
@@ -200,7 +203,7 @@ func (st *Stream) lastLocked() *segment {
 	return st.segmentAt(st.segments.Len() - 1)
 }
 
-// advanceLocked moves Taps that have finished a segment into the next one, and releases the finished segments.
+// advanceLocked moves each Tap that has finished a segment to the next segment, and releases the finished segments.
 func (st *Stream) advanceLocked() {
 	for _, t := range st.taps {
 		t.advanceLocked()
@@ -217,7 +220,8 @@ func (st *Stream) releaseConsumedLocked() {
 	}
 }
 
-// markDelivered records that Handler.Delivered has returned, and so has had its chance to create Taps.
+// markDelivered records that Handler.Delivered has returned. The Handler has created its Taps, so bytes that no Tap needs can be
+// released.
 func (st *Stream) markDelivered() {
 	st.mu.Lock()
 	defer st.mu.Unlock()
@@ -232,8 +236,8 @@ func (st *Stream) complete() {
 	st.state = streamComplete
 }
 
-// abort records that the message will never be complete. Segments stay buffered until their Taps close, because a
-// writer may be about to read them. It reports whether the source can resume.
+// abort records that the message will never be complete, and reports whether the source can resume. A segment stays buffered
+// until its Taps close, because a writer may be about to read the segment.
 func (st *Stream) abort() (unblocked bool) {
 	st.mu.Lock()
 	defer st.mu.Unlock()
@@ -255,7 +259,7 @@ func (st *Stream) bufferedBytes() int64 {
 	return st.size - st.segments.Front().offset
 }
 
-// unreadBytes returns how far the slowest Tap lags.
+// unreadBytes returns the lag of the slowest Tap, in bytes.
 func (st *Stream) unreadBytes() (lag int64) {
 	st.mu.Lock()
 	defer st.mu.Unlock()

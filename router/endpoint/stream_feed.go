@@ -6,11 +6,10 @@ import (
 	"sync"
 )
 
-// A Feed is an outgoing message whose first bytes are in memory and whose tail is read from a [FeedSource] while the
-// delivery is written. It supplies exactly one delivery, and reads nothing while other deliveries are ahead of that one
-// on the link.
+// A Feed is an outgoing message whose first bytes are in memory and whose tail is read from a [FeedSource] while the delivery is
+// written. A Feed supplies exactly one delivery, and reads nothing while other deliveries are ahead on the link.
 type Feed struct {
-	// Tap is the value for Outgoing.Tap. It is the Feed's only Tap.
+	// Tap is the Feed's only Tap. Pass it as Outgoing.Tap.
 	Tap *Tap
 
 	stream   Stream
@@ -27,19 +26,19 @@ type FeedSource interface {
 	// Read must not block. If no data is available it returns 0, nil, and the source calls [Feed.Fill] once there is
 	// more. Any error other than io.EOF aborts the delivery.
 	io.Reader
-	// Written reports that the engine has released n bytes that it read. They are not charged to the Budget, so the
-	// source must account for them until then. The restrictions of [Releaser] apply.
+	// Written reports that the engine has released n of the bytes that Read returned. These bytes are not charged to the Budget,
+	// so the source must account for them until Written is called. The restrictions of [Releaser] apply.
 	Written(n int)
 }
 
 // feedReadAhead is how many bytes a Feed reads ahead of the writer.
 const feedReadAhead = 256 << 10
 
-// NewFeed returns a Feed for a message that starts with b and continues with the bytes of tail. b must be a slice of m,
-// which NewFeed retains.
+// NewFeed returns a Feed for a message that starts with b and continues with the bytes of tail. b must be a slice of m, which
+// NewFeed retains.
 //
-// end is called once when reading stops; complete reports whether tail reached io.EOF. It is not called if Send fails
-// and the Feed is closed. Both tail.Read and end may run on any goroutine, with no connection lock held.
+// end is called once when reading stops; complete reports whether tail reached io.EOF. end is not called if Send fails and the
+// Feed is closed. Both tail.Read and end may run on any goroutine, with no connection lock held.
 func NewFeed(m *Message, b []byte, tail FeedSource, end func(complete bool)) *Feed {
 	f := &Feed{tail: tail, end: end}
 	st := &f.stream
@@ -62,7 +61,7 @@ func (f *Feed) Close() {
 	f.Tap.Close()
 }
 
-// Fill reads from the source until it has no more data or the read-ahead limit is reached.
+// Fill reads from the source until no more data is available or the read-ahead limit is reached.
 func (f *Feed) Fill() {
 	f.mu.Lock()
 	if f.done {
@@ -84,7 +83,7 @@ func (f *Feed) Fill() {
 	}
 }
 
-// readLocked reads one segment from the source and appends it to the stream.
+// readLocked reads one segment from the source and appends the segment to the stream.
 func (f *Feed) readLocked() (n int, err error) {
 	st := &f.stream
 	m := allocMessage(segmentSize, nil)
@@ -96,7 +95,7 @@ func (f *Feed) readLocked() (n int, err error) {
 		n += k
 	}
 	m.data = m.buf[:n]
-	if n < segmentSize/2 { // a slow source could pin many mostly empty buffers
+	if n < segmentSize/2 { // Copy to a smaller buffer, because a slow source could otherwise pin many mostly empty buffers.
 		big := m
 		m = CopyMessage(big.data, nil)
 		big.Release()

@@ -15,8 +15,8 @@ func (r *Receiver) SetStreamThreshold(size uint64) {
 	r.streamThreshold = size
 }
 
-// SetStreamHead says that the Handler needs only the first size bytes of a message in one piece. While memory is short, an
-// unfinished message then becomes a Stream as soon as those have arrived.
+// SetStreamHead declares that the Handler needs only the first size bytes of a message in one piece. While memory is short, an
+// unfinished message then becomes a Stream as soon as size bytes have arrived.
 func (r *Receiver) SetStreamHead(size uint64) {
 	c := r.Conn()
 	c.mu.Lock()
@@ -24,22 +24,22 @@ func (r *Receiver) SetStreamHead(size uint64) {
 	r.streamHead = size
 }
 
-// pressureStreamThreshold replaces a higher threshold while the Budget is crowded. A connection that interleaves many
-// large messages must buffer this much of each.
+// pressureStreamThreshold replaces a client's higher stream threshold while the Budget is under memory pressure. A connection
+// that interleaves many large messages must buffer this many bytes of each message.
 const pressureStreamThreshold = 1 << 20
 
-// bufferingHeadroom is the room, in percent of the Budget, below which a user who holds little streams early too. A few
-// large unfinished messages could otherwise take all that is kept for the other users.
+// bufferingHeadroom is the free memory, in percent of the Budget, below which Streams start early even for a user who holds
+// little memory. A few large unfinished messages could otherwise take all the memory that is kept for the other users.
 const bufferingHeadroom = 25
 
-// isShortOfMemoryLocked reports whether unfinished messages should be passed on as early as possible.
+// isShortOfMemoryLocked reports whether unfinished messages should be passed to the Handler as early as possible.
 func (r *Receiver) isShortOfMemoryLocked() bool {
 	budget := r.session.conn.cfg.Budget
 	return budget.UnderPressure() || !budget.HasRoom(bufferingHeadroom)
 }
 
-// startsStreamLocked reports whether an unfinished message becomes a Stream with the frame that takes its size from before
-// to after.
+// startsStreamLocked reports whether an unfinished message becomes a Stream with the current frame. before and after are the
+// message's size without and with that frame.
 func (r *Receiver) startsStreamLocked(before, after uint64) bool {
 	switch {
 	case r.streamThreshold == 0:
@@ -47,7 +47,8 @@ func (r *Receiver) startsStreamLocked(before, after uint64) bool {
 	case after > r.streamThreshold:
 		return true
 	}
-	// Another router's messages have had their heads checked against its own threshold, so they must not be cut shorter.
+	// pressureStreamThreshold applies only to clients. Another router has checked the head of each message against that router's
+	// own threshold, so the first part must not be cut shorter here.
 	cfg := &r.session.conn.cfg
 	isClient := !cfg.Internal && !cfg.Trunk
 	hasHead := r.streamHead > 0 && before >= r.streamHead
@@ -55,8 +56,8 @@ func (r *Receiver) startsStreamLocked(before, after uint64) bool {
 	return mayStartEarly && r.isShortOfMemoryLocked()
 }
 
-// CheckStreams makes the link check that each later Stream is a well-formed message, before a Tap can read its bytes.
-// [Stream.Malformed] reports a defect in the first part. A later one aborts the Stream and detaches the link.
+// CheckStreams makes the link check that each later Stream is a well-formed message, before a Tap can read the bytes.
+// [Stream.Malformed] reports a defect in the first part. A defect in a later frame aborts the Stream and detaches the link.
 func (r *Receiver) CheckStreams() {
 	c := r.Conn()
 	c.mu.Lock()
@@ -64,7 +65,8 @@ func (r *Receiver) CheckStreams() {
 	r.checkStreams = true
 }
 
-// JoinStreams makes the link deliver a message in one piece, and not as a Stream, if it ends within Config.StreamReadAhead.
+// JoinStreams makes the link deliver a message in one piece, and not as a Stream, if the message ends within
+// Config.StreamReadAhead.
 func (r *Receiver) JoinStreams() {
 	c := r.Conn()
 	c.mu.Lock()
@@ -87,8 +89,8 @@ func (r *Receiver) beginStreamLocked(payload []byte) {
 	r.readAheadLocked(payload, false)
 }
 
-// readAheadLocked appends a frame's payload to the Stream that the Handler has not seen yet, and announces it when the
-// wait is over (see Config.StreamReadAhead).
+// readAheadLocked appends a frame's payload to a Stream that the Handler has not seen yet. The Stream is announced when the
+// message is complete, the read-ahead limit is exceeded, or memory is short (see Config.StreamReadAhead).
 func (r *Receiver) readAheadLocked(payload []byte, last bool) {
 	c, st := r.session.conn, r.cur.ahead
 	if last && r.joinStreams {
@@ -107,7 +109,7 @@ func (r *Receiver) readAheadLocked(payload []byte, last bool) {
 		return
 	}
 	if r.checkStreamLocked(st, payload, false) {
-		// The payload is copied, because a slice would keep its whole read buffer in memory for as long as the message takes.
+		// Copy the payload, because a slice would pin the whole read buffer until the rest of the message has arrived.
 		st.append(payload, nil, c.cfg.Budget)
 	}
 }
@@ -126,7 +128,7 @@ func (r *Receiver) announceStreamLocked() {
 	c.events = append(c.events, e)
 }
 
-// checkStreamLocked reports whether payload continues st well. If not, it ends the link.
+// checkStreamLocked reports whether payload is a well-formed continuation of st. If not, checkStreamLocked ends the link.
 func (r *Receiver) checkStreamLocked(st *Stream, payload []byte, last bool) bool {
 	if st.checker == nil {
 		return true
@@ -139,7 +141,7 @@ func (r *Receiver) checkStreamLocked(st *Stream, payload []byte, last bool) bool
 	return true
 }
 
-// appendStreamLocked appends a frame's payload to the current Stream, and queues an event that wakes its Taps.
+// appendStreamLocked appends a frame's payload to the current Stream, and queues an event that wakes the Stream's Taps.
 func (r *Receiver) appendStreamLocked(payload []byte, last bool) {
 	c, st := r.session.conn, r.cur.stream
 	if !r.checkStreamLocked(st, payload, last) || len(payload) == 0 {
@@ -186,7 +188,8 @@ func (r *Receiver) notifyStreamSettledLocked() {
 	}
 }
 
-// handleStream dispatches a Stream's growth or end, and wakes its Taps. The reader calls it without the lock.
+// handleStream handles the event for a Stream's growth or end, and wakes the Stream's Taps. The reader calls handleStream without
+// holding Conn.mu.
 func (c *Conn) handleStream(e *event) {
 	st := e.extra.stream
 	if e.final {

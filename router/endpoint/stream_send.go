@@ -2,7 +2,7 @@ package endpoint
 
 import "github.com/posthouse/posthouse/router/amqp"
 
-// FramesWritten returns the number of transfer frames written on the link. Sampling it shows whether the peer is making
+// FramesWritten returns the number of transfer frames written on the link. Sampling the number shows whether the peer is making
 // progress.
 func (s *Sender) FramesWritten() uint64 {
 	c := s.session.conn
@@ -11,7 +11,7 @@ func (s *Sender) FramesWritten() uint64 {
 	return s.framesWritten
 }
 
-// checkTapLocked reports whether a delivery that reads a Tap can continue. If not, it aborts the delivery.
+// checkTapLocked reports whether a delivery that reads a Tap can continue. If not, checkTapLocked aborts the delivery.
 func (s *Sender) checkTapLocked(d *outDelivery) bool {
 	maxSize := s.remote.MaxMessageSize
 	switch {
@@ -26,7 +26,7 @@ func (s *Sender) checkTapLocked(d *outDelivery) bool {
 	return false
 }
 
-// abortTapDeliveryLocked cancels d and queues its lost Outcome. Any goroutine may call it.
+// abortTapDeliveryLocked cancels d, and queues a lost Outcome if d is unsettled or tracked. Any goroutine may call it.
 func (s *Sender) abortTapDeliveryLocked(d *outDelivery, state amqp.DeliveryState) {
 	c := s.session.conn
 	if !d.settled || d.tracked {
@@ -54,14 +54,14 @@ func (w *writer) tapPayloadLocked(snd *Sender, d *outDelivery, n int) {
 	}
 }
 
-// closeTapLocked closes d's Tap and arranges for its source to resume if necessary.
+// closeTapLocked closes d's Tap and arranges for the Stream's source to resume if necessary.
 func (d *outDelivery) closeTapLocked() {
 	t, c := d.tap, d.conn
 	d.tap = nil
 	switch {
 	case !t.close():
 	case t.stream.receiver != nil:
-		// This connection's writer may be blocked on a peer that does not read, so it cannot be the one to release the sender.
+		// Resume the source on a new goroutine, because this connection's writer may be blocked on a peer that does not read.
 		go t.stream.source.resume()
 	default:
 		c.out.unblocked = append(c.out.unblocked, t.stream.source)

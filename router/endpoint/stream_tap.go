@@ -2,12 +2,12 @@ package endpoint
 
 import "io"
 
-// A Tap is one reader's position in a [Stream]. Bytes are released once all Taps have passed them. Either pass the Tap
-// to [Sender.Send] as Outgoing.Tap, which transfers ownership to the engine, or read it directly and close it.
+// A Tap is one reader's position in a [Stream]. Bytes are released once all Taps have read them. Either pass the Tap to
+// [Sender.Send] as Outgoing.Tap, which transfers ownership to the engine, or call Read and then Close.
 //
-// A lagging Tap causes backpressure: the message's sender gets no more session window (2.5.6) while the lag exceeds the
-// limit passed to [Stream.Tap] or, after Send, Config.MaxStreamLag. The slowest Tap therefore sets the pace, and the
-// application must eventually close or cancel one that stalls.
+// A lagging Tap causes backpressure: the message's sender gets no more session window (2.5.6) while the lag exceeds the limit
+// passed to [Stream.Tap] or, after Send, Config.MaxStreamLag. The slowest Tap therefore sets the pace, and the application must
+// eventually close or cancel a Tap that stalls.
 type Tap struct {
 	stream     *Stream
 	conn       *Conn        // the sending connection; set once, under both conn.mu and stream.mu
@@ -19,14 +19,14 @@ type Tap struct {
 	pos     int64 // offset of the next byte to read
 	segment int   // sequence number of the segment that contains pos
 	maxLag  int64
-	index   int  // in stream.taps
+	index   int  // position in stream.taps
 	lagging bool // the lag exceeds maxLag
 	overrun bool // the lag exceeds maxLag by more than Stream.overrunMargin
-	waiting bool // has read all available bytes and must be woken
+	waiting bool // the Tap has read all available bytes and must be woken
 	closed  bool
 }
 
-// Lag returns the number of bytes that have been received but not yet read through t. It is 0 once Done is true.
+// Lag returns the number of bytes that have been received but not yet read through t. The lag is 0 once Done is true.
 func (t *Tap) Lag() int64 {
 	st := t.stream
 	st.mu.Lock()
@@ -37,7 +37,7 @@ func (t *Tap) Lag() int64 {
 	return st.size - t.pos
 }
 
-// Done reports whether t is completely written, closed or canceled, or its message was aborted.
+// Done reports whether t is completely written, closed or canceled, or the message was aborted.
 func (t *Tap) Done() bool {
 	st := t.stream
 	st.mu.Lock()
@@ -55,8 +55,8 @@ func (t *Tap) Close() {
 	}
 }
 
-// bind assigns t to a delivery. ok is false if t is closed, already bound, or its message was aborted. Binding may
-// raise t's lag limit; unblocked reports that the source can resume as a result.
+// bind assigns t to a delivery. ok is false if t is closed or already bound, or the message was aborted. Binding may raise t's
+// lag limit; unblocked reports that the source can resume as a result.
 func (t *Tap) bind(d *outDelivery) (ok, unblocked bool) {
 	st := t.stream
 	st.mu.Lock()
@@ -79,7 +79,7 @@ func (t *Tap) size() int64 {
 	return t.stream.size - t.from
 }
 
-// ready reports whether there are bytes to read or the message has ended. If not, it registers t to be woken.
+// ready reports whether there are bytes to read or the message has ended. If not, ready registers t to be woken.
 func (t *Tap) ready() bool {
 	st := t.stream
 	st.mu.Lock()
@@ -104,8 +104,8 @@ func (t *Tap) aborted() bool {
 	return t.stream.state == streamAborted
 }
 
-// take consumes up to n bytes; at least one must be readable. It returns them with a new reference to their Message,
-// and reports whether the source can resume.
+// take consumes up to n bytes, of which at least one must be readable. It returns the bytes and a new reference to the Message
+// that holds them, and reports whether the source can resume.
 func (t *Tap) take(n int) (b []byte, m *Message, unblocked bool) {
 	st := t.stream
 	st.mu.Lock()
@@ -117,7 +117,7 @@ func (t *Tap) take(n int) (b []byte, m *Message, unblocked bool) {
 	m = p.m.Retain()
 	t.pos += int64(len(b))
 	if st.receiver == nil {
-		t.maxLag = st.maxLag // a Feed starts reading ahead only once its delivery is being written
+		t.maxLag = st.maxLag // A Feed starts reading ahead only when the writer reaches the delivery.
 	}
 	t.advanceLocked()
 	st.releaseConsumedLocked()
@@ -170,10 +170,10 @@ func (t *Tap) close() (unblocked bool) {
 	st.taps[last] = nil
 	st.taps = st.taps[:last]
 	st.releaseConsumedLocked()
-	return t.updateLagLocked() || st.receiver == nil // resuming a Feed makes it notice the end
+	return t.updateLagLocked() || st.receiver == nil // always resume a Feed, so that Fill notices the end
 }
 
-// wake reschedules t's Sender or calls its OnReadable function. The caller holds no lock.
+// wake reschedules t's Sender or calls t's OnReadable function. The caller holds no lock.
 func (t *Tap) wake(b *Batch) {
 	c := t.conn
 	if c == nil {
@@ -197,10 +197,9 @@ func (t *Tap) wake(b *Batch) {
 	}
 }
 
-// Read reads from a Tap that is not sent. It never blocks: if no data is available it returns 0, nil, and the
-// OnReadable function is called once there is more. It returns io.EOF at the end of the message, and [ErrAborted] if
-// the message was aborted. Read and Close must not be called concurrently, or from a callback that runs under a
-// connection's lock.
+// Read reads from a Tap that was not passed to [Sender.Send]. Read never blocks: if no data is available, it returns 0, nil, and
+// the OnReadable function is called once there is more. The error is io.EOF at the end of the message, and [ErrAborted] if the
+// message was aborted. Read and Close must not be called concurrently, or from a callback that runs under a connection's lock.
 func (t *Tap) Read(b []byte) (n int, err error) {
 	unblocked, more := false, true
 	for n < len(b) && more && err == nil {

@@ -6,7 +6,8 @@ import (
 	"net/http"
 )
 
-// hijacker captures the hijacked connection, so that its deadlines can bound the WebSocket library's calls.
+// hijacker captures the connection that the WebSocket library hijacks, so that deadlines on the connection can bound the
+// library's calls.
 type hijacker struct {
 	http.ResponseWriter
 	socket net.Conn

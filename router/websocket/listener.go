@@ -26,13 +26,12 @@ type Listener struct {
 	isClosed bool // the closed channel has been closed
 }
 
-// New returns a Listener whose Addr is addr. Web pages may connect if they come from the requested host or match
-// origins.
+// New returns a Listener whose Addr is addr. A web page may connect if its origin is the requested host or matches origins.
 func New(addr net.Addr, origins Origins) *Listener {
 	return &Listener{addr: addr, origins: origins, accepted: make(chan net.Conn), closed: make(chan struct{})}
 }
 
-// ServeHTTP upgrades the request, whatever its path, or responds with an HTTP error. It blocks until Accept takes the
+// ServeHTTP upgrades the request, regardless of the path, or responds with an HTTP error. It blocks until Accept takes the
 // connection or the Listener closes.
 func (l *Listener) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if status, reason := l.validate(r); status != 0 {
@@ -48,11 +47,11 @@ func (l *Listener) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	h := &hijacker{ResponseWriter: w}
-	// validate has checked the origin.
+	// InsecureSkipVerify disables only the library's origin check, which validate has replaced.
 	ws, err := websocket.Accept(h, r, &websocket.AcceptOptions{Subprotocols: []string{Subprotocol}, InsecureSkipVerify: true})
 	if err != nil {
 		l.sockets.Done()
-		return // Accept has written the response
+		return // websocket.Accept has written the response
 	}
 	s := newSocket(ws, h.socket, l.sockets.Done)
 	var nc net.Conn = s
@@ -66,7 +65,8 @@ func (l *Listener) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// validate returns the HTTP status and message for an unacceptable request, or 0. The library checks the rest.
+// validate returns the HTTP status and message with which to refuse a request, or 0 if the request is acceptable. The WebSocket
+// library checks the rest of the handshake.
 func (l *Listener) validate(r *http.Request) (status int, reason string) {
 	if !slices.ContainsFunc(tokens(r.Header, "Upgrade"), func(t string) bool { return strings.EqualFold(t, "websocket") }) {
 		return http.StatusUpgradeRequired, "this endpoint accepts AMQP 1.0 over WebSocket, with the subprotocol " + Subprotocol

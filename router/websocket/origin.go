@@ -29,8 +29,9 @@ func ParseOrigins(list string) (Origins, error) {
 	return all, nil
 }
 
-// check returns an error if the request comes from a web page that may not connect. Without it, any page could reach a
-// node through its visitor's browser. Other clients send no Origin, or the host that they connect to.
+// check returns an error if the request comes from a web page that may not connect. Without this check, any page could reach a
+// node through a visitor's browser. Clients other than browsers pass, because they send either no Origin or the host that they
+// connect to.
 func (o Origins) check(r *http.Request) error {
 	origin := strings.ToLower(r.Header.Get("Origin"))
 	if origin == "" {

@@ -14,7 +14,8 @@ import (
 )
 
 const (
-	// maxMessageSize is the size of the largest message sent. Qpid JMS rejects frames of 64 KiB.
+	// maxMessageSize is the size in bytes of the largest WebSocket message that a socket sends. Qpid JMS rejects frames of 64
+	// KiB.
 	maxMessageSize = 32 << 10
 	// readSize is the size of a read buffer.
 	readSize = 16 << 10
@@ -47,9 +48,9 @@ type socket struct {
 	closing       bool
 }
 
-// newSocket starts reading from ws. onClosed is called after Close, when the last goroutine ends.
+// newSocket starts reading from ws. onClosed is called after Close, when the socket's last goroutine ends.
 func newSocket(ws *websocket.Conn, raw net.Conn, onClosed func()) *socket {
-	ws.SetReadLimit(-1) // messages are streamed, so their size does not matter
+	ws.SetReadLimit(-1) // messages are streamed, so their size needs no limit
 	s := &socket{ws: ws, raw: raw, received: make(chan struct{}), onClosed: onClosed}
 	s.in, s.feed = net.Pipe()
 	go s.receive()
@@ -64,7 +65,8 @@ func (s *socket) receive() {
 	s.err = err
 	s.mu.Unlock()
 	if errors.Is(err, errNotBinary) {
-		s.closeWith(websocket.StatusUnsupportedData, err.Error()) // before the reader closes it with a normal status
+		// Send this status before the socket's reader sees the error and closes with the normal status.
+		s.closeWith(websocket.StatusUnsupportedData, err.Error())
 	}
 	s.feed.Close()
 }
@@ -118,7 +120,8 @@ func (s *socket) Write(b []byte) (n int, err error) {
 	return n, nil
 }
 
-// setWriting applies the write deadline only during Write, so that an expired deadline cannot fail the library's pongs.
+// setWriting marks the start or the end of a Write. The write deadline applies only during Write, so that an expired deadline
+// cannot fail the pongs that the library sends.
 func (s *socket) setWriting(writing bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -6,27 +6,30 @@ import (
 	"unsafe"
 )
 
-// Work is an estimate of processor time. It is computed from counts, so it is the same on every node and needs no clock.
+// Work is an estimate of processor time, and these constants give the work of each basic operation. Work is computed by counting
+// operations instead of reading a clock, so the estimate is the same on every node.
 const (
-	nodeWork      = 15 * time.Nanosecond  // an operator or operand
+	nodeWork      = 15 * time.Nanosecond  // evaluating an operator or operand
 	lookupWork    = 30 * time.Nanosecond  // finding and decoding an application property
 	equalityWork  = 100 * time.Nanosecond // comparing two strings of the message
 	remainderWork = 400 * time.Nanosecond // a % of floating-point numbers whose exponents are as far apart as possible
-	stepWork      = 3 * time.Nanosecond   // one byte in one stateWord
+	stepWork      = 3 * time.Nanosecond   // running one byte through one stateWord
 	entryWork     = 60 * time.Nanosecond  // indexing an application property
-	scanWork      = 4 * time.Nanosecond   // passing over a byte of a section
+	scanWork      = 4 * time.Nanosecond   // scanning one byte of a message section
 
-	bytesPerNanosecond = 16 // when hashing or comparing
+	bytesPerNanosecond = 16 // the speed of hashing or comparing strings
 )
 
 // typicalString is the length in bytes that Cost.Weight assumes for the strings of a message.
 const typicalString = 256
 
-// Cost is what a selector costs, whatever the message.
+// Cost holds the costs of a selector that do not depend on any particular message.
 type Cost struct {
-	// Weight is the most work, in nanoseconds, for a message whose strings have up to 256 bytes. With longer strings the
+	// Weight is the worst-case work, in nanoseconds, for a message whose strings have up to 256 bytes. With longer strings the
 	// work grows at most in proportion. A comparison with a literal weighs 75, and LIKE '%text%' about 800.
-	// It is at least the length of the text, which a shard hashes for each batch and writes again when it trims.
+	//
+	// Weight is at least the length of the selector's text, because a shard hashes the text for each batch, and writes the text
+	// again when the shard trims its messages.
 	Weight int
 	// Memory is the size of the parsed selector in bytes.
 	Memory int
@@ -35,7 +38,7 @@ type Cost struct {
 // Cost returns the selector's cost.
 func (s *Selector) Cost() Cost { return s.cost }
 
-// CostOf returns the cost of a selector's text. It is zero if the text is empty or invalid.
+// CostOf returns the cost of a selector's text, or the zero Cost if the text is empty or invalid.
 func CostOf(text string) Cost {
 	if text == "" {
 		return Cost{}
@@ -81,5 +84,5 @@ func (s *Selector) measure(n *node) {
 	}
 }
 
-// work returns the automaton's work for a number of bytes.
+// work returns the work that the pattern's automaton needs to read the given number of bytes.
 func (p *pattern) work(read int) time.Duration { return time.Duration(read*len(p.words)) * stepWork }

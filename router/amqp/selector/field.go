@@ -35,8 +35,8 @@ const (
 	numFields
 )
 
-// fieldNames holds the identifiers defined by JMS, and one in the style of the Qpid brokers for each field of the header and
-// of the properties section.
+// fieldNames maps identifiers to fields. The map has the identifiers that JMS defines, and an identifier in the style of the Qpid
+// brokers for each field of the header and properties sections.
 var fieldNames = map[string]field{
 	"JMSMessageID":     jmsMessageID,
 	"JMSCorrelationID": jmsCorrelationID,
@@ -74,7 +74,8 @@ var fieldNames = map[string]field{
 	"amqp.reply_to_group_id":    replyToGroupID,
 }
 
-// reserved reports whether name cannot be an application property. JMS reserves its prefix, except for JMSX and JMS_.
+// reserved reports whether name is reserved for message fields, and so cannot be an application property. The reserved names
+// begin with "amqp.", or with "JMS" and a capital letter. JMS exempts the prefixes JMSX and JMS_.
 func reserved(name string) bool {
 	rest, jms := strings.CutPrefix(name, "JMS")
 	return strings.HasPrefix(name, "amqp.") || (jms && rest != "" && 'A' <= rest[0] && rest[0] <= 'Z' && rest[0] != 'X')

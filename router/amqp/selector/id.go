@@ -19,8 +19,8 @@ func plainID(r amqp.Raw) value {
 	return ofText(fmt.Append(nil, v))
 }
 
-// jmsID formats an id according to the AMQP JMS mapping (3.2.1.1). Non-string ids get a type prefix, as do strings that
-// look as if they had one. A string that does not start with "ID:" gets noPrefix prepended.
+// jmsID formats an ID according to the AMQP JMS mapping (3.2.1.1). An ID that is not a string gets a type prefix, and so does a
+// string that already seems to have a type prefix. A string that does not start with "ID:" gets noPrefix prepended.
 func jmsID(r amqp.Raw, noPrefix string) value {
 	v := decodeValue(r)
 	if v.kind == null || len(r) > MaxValueLength {

@@ -24,7 +24,7 @@ type token struct {
 	offset int    // byte offset in the selector
 }
 
-// lexer splits a selector into tokens. After an error it returns only tokenEnd.
+// lexer splits a selector into tokens. After an error, the lexer returns only tokenEnd.
 type lexer struct {
 	text string
 	next int
@@ -67,7 +67,7 @@ func (l *lexer) token() token {
 	return t
 }
 
-// quoted reads a quoted string or name. Two consecutive quotes stand for one.
+// quoted reads a quoted string or name. Two consecutive quotes stand for one literal quote.
 func (l *lexer) quoted(quote, what string) string {
 	start := l.next
 	for end := start + 1; ; end++ {

@@ -7,27 +7,27 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// A Message is a message to which any number of selectors are applied. It decodes each field and scans the application
-// properties at most once, on first use. It is not safe for concurrent use.
+// A Message is a message to which any number of selectors can be applied. The selectors share the decoding: each field is
+// decoded, and the application properties are scanned, at most once and on first use. A Message is not safe for concurrent use.
 type Message struct {
 	sections amqp.Sections // a copy, so that the caller's value does not escape
-	names    []string      // of the selector that is being evaluated
+	names    []string      // Selector.names of the selector being evaluated
 	work     time.Duration
 
 	decoded [numFields]bool
 	fields  [numFields]value
 
-	// The application properties form a hash table with linear probing. A Go map would allocate for every message, and
-	// take many times the size of one that consists of tiny properties.
+	// The application properties are indexed in a hash table with linear probing. A Go map would allocate for every message, and
+	// would be many times as large as a message that consists of tiny properties.
 	unread amqp.MapReader // the properties that are not in the table yet
-	slots  int            // the size of the table; 0 until it is needed
+	slots  int            // the size of the table; 0 until the first lookup
 	small  [96]property
-	large  []property // used if small is too small
+	large  []property // the table, if it does not fit in small
 }
 
-// property locates an application property in its section. The zero value is a free slot.
+// property locates an application property within the application-properties section. The zero value is a free slot.
 type property struct {
-	keyAt     uint32 // the offset of the encoded key, which the value follows
+	keyAt     uint32 // the offset of the encoded key; the value follows the key
 	valueSize uint16 // at most MaxValueLength+1, because all longer values are treated alike
 	kind      kind   // null until the value is decoded
 }
@@ -38,8 +38,8 @@ var hashSeed = maphash.MakeSeed()
 // NewMessage returns the Message for a scanned message. The body is not examined and may be missing.
 func NewMessage(sections *amqp.Sections) Message { return Message{sections: *sections} }
 
-// Work returns the estimated processor time that all selectors so far have spent on the message. It depends only on the
-// message and the selectors.
+// Work returns the estimated processor time that all selectors so far have spent on the message. The estimate is deterministic:
+// it depends only on the message and the selectors.
 func (m *Message) Work() time.Duration { return m.work }
 
 func (m *Message) field(f field) value {
@@ -64,7 +64,7 @@ func (m *Message) property(name string) value {
 		return value{}
 	}
 	raw := amqp.Raw(section[valueAt:][:p.valueSize])
-	// Decoding a string validates all of it, which must not be repeated for each selector.
+	// Decoding a string validates every byte, so p.kind caches the result to avoid repeating that work for each selector.
 	switch p.kind {
 	case text:
 		s, _ := raw.UncheckedText()
@@ -84,20 +84,20 @@ func (m *Message) table() []property {
 	return m.small[:m.slots]
 }
 
-// startTable creates an empty table, and counts the work of filling it.
+// startTable creates an empty hash table, and adds the work of indexing all application properties to m.work.
 func (m *Message) startTable() {
 	const minEntryBytes = 3 // an empty key and a null
 	m.unread = m.sections.Map(amqp.SectionApplicationProperties)
 	count, size := m.unread.Remaining()
 	m.work += entryWork*time.Duration(min(count, size)) + scanWork*time.Duration(size)
-	m.slots = min(count, size/minEntryBytes)*3/2 + 1 // a slot always stays free, which ends a search
+	m.slots = min(count, size/minEntryBytes)*3/2 + 1 // At least one slot always stays free, so that probing terminates.
 	if m.slots > len(m.small) {
 		m.large = make([]property, m.slots)
 	}
 }
 
-// readUntil adds properties to the table up to the one with a name. It returns that slot and the offset of the value, or
-// nil. The first of duplicate keys wins.
+// readUntil adds unread properties to the table until it finds the property with the given name. It returns that property's slot
+// and the offset of the value, or nil if there is no such property. If a key occurs twice, the first occurrence wins.
 func (m *Message) readUntil(section []byte, name string) (p *property, valueAt int) {
 	for m.unread.Next() {
 		key, keySize := m.unread.Key().UncheckedText()
@@ -115,11 +115,12 @@ func (m *Message) readUntil(section []byte, name string) (p *property, valueAt i
 			return p, valueAt
 		}
 	}
-	m.unread = amqp.MapReader{} // a malformed map must not build its error again for each name
+	m.unread = amqp.MapReader{} // Reset the reader, so that a malformed map does not build its error again for each lookup.
 	return nil, 0
 }
 
-// findProperty returns the slot with a name and the offset of its value, or else the free slot for that name.
+// findProperty returns the slot of the named property and the offset of the property's value. If the property is not in the
+// table, findProperty returns the free slot where the property belongs.
 func findProperty[T string | []byte](table []property, section []byte, name T, hash uint64) (p *property, valueAt int) {
 	slots := uint32(len(table))
 	for i := uint32(hash) % slots; ; i = (i + 1) % slots {

@@ -2,7 +2,7 @@ package selector
 
 import "time"
 
-// truth is SQL's three-valued logic. It is ordered so that AND is min, OR is max and NOT is negation.
+// truth is a value of SQL's three-valued logic. The values are ordered so that AND is min, OR is max and NOT is negation.
 type truth int8
 
 const (
@@ -24,16 +24,16 @@ const (
 	opLiteral    op = iota // node.literal
 	opProperty             // the application property in node.slot
 	opField                // node.field
-	opArithmetic           // args, folded from the left with each one's join
+	opArithmetic           // args, combined from left to right by node.join
 	opNegate
 
 	opOr // first conditional operator
 	opAnd
 	opNot
 	opIsNull
-	opIn         // args[0] equals one of the other args
-	opBetween    // args[1] <= args[0] <= args[2]
-	opNotBetween // NOT BETWEEN
+	opIn      // args[0] equals one of the other args
+	opBetween // args[1] <= args[0] <= args[2]
+	opNotBetween
 	opLike
 	opEqual
 	opUnequal
@@ -42,7 +42,7 @@ const (
 	opGreater
 	opGreaterOrEqual // last conditional operator
 
-	opAdd // this and the following appear only in node.join
+	opAdd // opAdd and the operators below appear only in node.join
 	opSubtract
 	opMultiply
 	opDivide
@@ -55,7 +55,7 @@ func (o op) condition() bool { return opOr <= o && o <= opGreaterOrEqual }
 // node, so tree depth is bounded by the nesting in the text.
 type node struct {
 	op      op
-	join    op // for an operand of opArithmetic, the operator that precedes it
+	join    op // for an operand of opArithmetic, the preceding operator
 	slot    uint8
 	field   field
 	literal value
@@ -134,7 +134,7 @@ func isIn(v value, list []node) truth {
 	return result
 }
 
-// value evaluates n as an operand. A condition yields a boolean, or null if it is unknown.
+// value evaluates n as an operand. A condition yields a boolean, or null if the condition is unknown.
 func (n *node) value(m *Message) value {
 	switch n.op {
 	case opLiteral:
@@ -158,7 +158,7 @@ func (n *node) value(m *Message) value {
 	return value{}
 }
 
-// kind returns n's static type, or null if it depends on the message.
+// kind returns n's static type, or null if the type depends on the message.
 func (n *node) kind() kind {
 	switch {
 	case n.op == opLiteral:

@@ -10,7 +10,7 @@ func digit(s string, at int) bool { return at < len(s) && '0' <= s[at] && s[at] 
 
 func startsNumber(s string) bool { return digit(s, 0) || (s[0] == '.' && digit(s, 1)) }
 
-// numberLength returns the length of the numeric literal at the start of s. It includes adjacent letters, so that 10abc
+// numberLength returns the length of the numeric literal at the start of s. The length includes adjacent letters, so that 10abc
 // is rejected rather than read as two tokens.
 func numberLength(s string) int {
 	hex := strings.HasPrefix(s, "0x") || strings.HasPrefix(s, "0X")
@@ -36,7 +36,7 @@ func parseNumber(s string, negative bool) (value, error) {
 		return ofFloat(x), err
 	}
 	s = strings.TrimSuffix(s, "l")
-	if hasBasePrefix { // may use all 64 bits
+	if hasBasePrefix { // a hexadecimal or binary literal may use all 64 bits
 		x, err := strconv.ParseUint(s, 0, 64)
 		if negative {
 			x = -x

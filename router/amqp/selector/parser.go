@@ -8,7 +8,7 @@ import (
 
 // parser is a recursive descent parser. The operators, from lowest to highest precedence, are:
 //
-//	OR   AND   NOT   = <> < <= > >= IS IN BETWEEN LIKE   + -   * /   unary + -
+//	OR   AND   NOT   = <> < <= > >= IS IN BETWEEN LIKE   + -   * / %   unary + -
 type parser struct {
 	lexer
 	tok   token
@@ -205,7 +205,7 @@ func (p *parser) like(left node) node {
 		return node{}
 	}
 	p.advance()
-	escape := rune(-1) // matches no character
+	escape := rune(-1) // no escape character: -1 equals no rune
 	if p.accept("ESCAPE") {
 		escape = p.escape()
 	}

@@ -6,19 +6,25 @@ import (
 	"unicode/utf8"
 )
 
-// A LIKE pattern is a literal prefix, a literal suffix, and a middle that begins and ends with a wildcard.
+// A LIKE pattern is split into a literal prefix, a literal suffix, and a middle that begins and ends with a wildcard. The prefix
+// and the suffix are compared directly.
 //
-// The middle runs as an automaton that tracks all of its states at once, one bit each (the Shift-And algorithm). State i
-// means that the first i elements have matched, where an element is a literal byte or a _. A % adds no state: it keeps the
-// one before it active. So a match reads each byte once for every 64 elements. Backtracking would read it once per element.
+// The middle is matched by an automaton that tracks all possible states at once, with one bit per state (the Shift-And
+// algorithm). State i means that the first i elements have matched, where an element is a literal byte or a _. A % adds no state,
+// but keeps the preceding state active. A match therefore processes each byte of the string once for every 64 elements, whereas
+// backtracking could process each byte once per element.
+//
+// For example, 'a%bc%d' has the prefix "a", the suffix "d", and the middle %bc% with the states 0, 1 and 2. For the string
+// "axbcd", the automaton reads "xbc". The active states are {0} after x, {0, 1} after b, and {0, 2} after c. State 2 is the final
+// state, so the string matches.
 
-// Wildcards among the bytes of a pattern.
+// parsePattern represents a pattern as a list of byte values, in which these negative values stand for the wildcards.
 const (
 	anyChar   = -1 // _
 	anyString = -2 // %
 )
 
-// maxWords is the size of the largest automaton within MaxWeight.
+// maxWords is the number of stateWords in the largest automaton that MaxWeight allows.
 const maxWords = MaxWeight / (typicalString * int(stepWork))
 
 // pattern is a parsed LIKE pattern.
@@ -31,13 +37,14 @@ type pattern struct {
 	searches bool        // an element follows a %, so a match may read the whole string
 }
 
-// stateWord has the transitions of 64 states.
+// stateWord holds the transitions of 64 states, with one bit per state.
 type stateWord struct {
-	// Byte c enters the states in low[c&15] & high[c>>4]. One table for whole bytes would be eight times as large.
+	// Byte c can advance the automaton into the states in low[c&15] & high[c>>4]. A single table indexed by the whole byte would
+	// be eight times as large.
 	low, high [16]uint64
 
-	loopAlways uint64 // states before a %
-	loopInChar uint64 // states after a _, which also takes the remaining bytes of its character
+	loopAlways uint64 // states before a %, which stay active on any byte
+	loopInChar uint64 // states after a _, which stay active on UTF-8 continuation bytes
 }
 
 // parsePattern parses s. It returns false if s ends with the escape character.

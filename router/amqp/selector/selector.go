@@ -16,8 +16,8 @@ const (
 	MaxWeight  = 100_000  // see Cost.Weight
 )
 
-// MaxValueLength is the encoded size, in bytes, of the longest string in a message that a selector can compare. It bounds the
-// work for one message, which cannot be interrupted, and still leaves room for a stack trace.
+// MaxValueLength is the encoded size, in bytes, of the longest string in a message that a selector can compare. The limit bounds
+// the work for one message, because an evaluation cannot be interrupted. A string of this size can still hold a stack trace.
 const MaxValueLength = 60 << 10
 
 // A Selector is a parsed selector. It is immutable and safe for concurrent use.
@@ -25,10 +25,10 @@ type Selector struct {
 	text     string
 	root     node
 	names    []string   // application property names, indexed by node.slot
-	excluded ClientHash // see Exclude
+	excluded ClientHash // the client whose messages are excluded, or 0; see Exclude
 
 	cost      Cost
-	fixedWork time.Duration // for each message, without the automata of LIKE
+	fixedWork time.Duration // the work per message, not counting LIKE automata
 }
 
 // Parse parses a selector. An empty selector matches every message. The error is meant for end users and gives the
@@ -54,14 +54,14 @@ func Parse(text string) (*Selector, error) {
 // String returns the text that was parsed.
 func (s *Selector) String() string { return s.text }
 
-// Match reports whether the message satisfies the selector. The body is not examined and may be missing. To apply
-// several selectors to a message, or to learn the work, use Selects.
+// Match reports whether the message satisfies the selector. The body is not examined and may be missing. To apply several
+// selectors to a message, or to get Message.Work, use Selects.
 func (s *Selector) Match(sections *amqp.Sections) bool {
 	m := NewMessage(sections)
 	return s.Selects(&m)
 }
 
-// Selects reports whether m satisfies the selector, and adds to m.Work.
+// Selects reports whether m satisfies the selector, and adds the work of the evaluation to m.Work.
 func (s *Selector) Selects(m *Message) bool {
 	m.names = s.names
 	m.work += s.fixedWork

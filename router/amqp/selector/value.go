@@ -158,12 +158,13 @@ func calculateInt(o op, a, b int64) value {
 	return ofInt(a / b)
 }
 
-// remainder returns math.Mod(x, y), which is Java's x % y. math.Mod takes a step for each bit by which x exceeds y, so
-// a publisher could make it take tens of microseconds. This takes one for every 63 bits, and at most 34.
+// remainder returns the same result as math.Mod(x, y), which is Java's x % y. math.Mod takes a step for each bit by which x
+// exceeds y, so a publisher could choose operands that take tens of microseconds. remainder takes one step for every 63 bits, and
+// at most 34 steps.
 func remainder(x, y float64) float64 {
 	needsDivision := math.Abs(x) >= math.Abs(y) && y != 0 && !math.IsInf(x, 0)
 	if !needsDivision {
-		return math.Mod(x, y) // x or NaN, at once
+		return math.Mod(x, y) // returns x or NaN without looping
 	}
 	rest, xExponent := splitFloat(x)
 	divisor, yExponent := splitFloat(y)
@@ -175,7 +176,7 @@ func remainder(x, y float64) float64 {
 	return math.Copysign(math.Ldexp(float64(rest), yExponent), x)
 }
 
-// splitFloat returns the integer of 53 bits and the exponent for which |x| = mantissa * 2^exponent.
+// splitFloat returns the 53-bit integer mantissa and the exponent for which |x| = mantissa * 2^exponent.
 func splitFloat(x float64) (mantissa uint64, exponent int) {
 	fraction, exponent := math.Frexp(math.Abs(x))
 	return uint64(fraction * (1 << 53)), exponent - 53

@@ -2,8 +2,8 @@ package selector
 
 import "fmt"
 
-// Warning describes a likely mistake in a valid selector, or returns "". The mistake is a string in double quotes or in
-// none: region = "eu" compares two properties, and so matches nothing.
+// Warning describes a likely mistake in a valid selector, or returns "". The only mistake that Warning detects is a string
+// literal in double quotes or without quotes. For example, region = "eu" compares two properties, and so matches nothing.
 func Warning(text string) string {
 	_, text = CutExcluded(text)
 	l := lexer{text: text}

@@ -19,10 +19,13 @@ var sections = map[uint64]composite{
 	amqp.CodeFooter:                {"footer", nil},
 }
 
-// Message converts a message payload into an Object with one member per section. payload may be truncated; if
-// it ends within another section than the body, the last member is "truncated", with the name of that section. Only the
-// start of the body is shown: up to maxBody bytes if it is printable text, and otherwise a few bytes in hexadecimal. If the
-// body has several sections, the member "more" follows the first. The result does not alias payload.
+// Message converts a message payload into an Object with one member per section. The result does not alias payload.
+//
+// payload may be truncated. If payload ends within a section other than the body, the last member is "truncated", and holds the
+// name of that section.
+//
+// Only the start of the body is shown: up to maxBody bytes of printable text, or else a few bytes in hexadecimal. If the body has
+// several sections, only the first is shown, followed by the member "more".
 func Message(payload []byte, maxBody int) Object {
 	var p formatter
 	o := Object{}
@@ -75,7 +78,7 @@ func Message(payload []byte, maxBody int) Object {
 	return o
 }
 
-// WholeSection converts an encoded section other than the body, and truncates none of its values.
+// WholeSection converts an encoded section other than the body, without truncating any values.
 func WholeSection(section amqp.Section, encoded []byte) (Object, error) {
 	decoded, _, err := amqp.DecodeValue(encoded)
 	described, _ := decoded.(amqp.Described)
@@ -90,13 +93,13 @@ func WholeSection(section amqp.Section, encoded []byte) (Object, error) {
 	return Object{}, err
 }
 
-// WholeValue converts a decoded AMQP value into one that package json can encode, and does not truncate it.
+// WholeValue converts a decoded AMQP value, without truncation, into a value that package json can encode.
 func WholeValue(v any) any {
 	p := formatter{whole: true}
 	return p.value(v, "")
 }
 
-// partialBody formats the end of a payload that does not decode, usually because it is only the start of a body section.
+// partialBody formats b, the remainder of a payload that does not decode. Usually b is a body section that has been truncated.
 func partialBody(b []byte, maxBytes int) any {
 	start, err := amqp.ScanSectionStart(b)
 	switch {
@@ -109,7 +112,8 @@ func partialBody(b []byte, maxBytes int) any {
 	return formatBody(content[:min(int64(len(content)), start.Content)], start.Content, maxBytes)
 }
 
-// formatBody formats b, the start of a body of size bytes, as text if it is printable, and otherwise in hexadecimal.
+// formatBody formats b as text if b is printable, and otherwise in hexadecimal. b is the start of a body whose full length is
+// size bytes.
 func formatBody(b []byte, size int64, maxBytes int) any {
 	shown := b[:min(len(b), maxBytes)]
 	truncated := int64(len(shown)) < size

@@ -7,8 +7,7 @@ import (
 // A Stream splits one direction of a connection into frames, wherever the read or write boundaries fall. The input must
 // start with a protocol header. A Stream is not safe for concurrent use.
 type Stream struct {
-	// OnFrame is called for each protocol header and each frame, with its total size in bytes. It must not retain
-	// f.Payload.
+	// OnFrame is called for each protocol header and each frame, with the total size in bytes. OnFrame must not retain f.Payload.
 	OnFrame func(channel uint16, size int, f Frame)
 
 	buf    []byte
@@ -18,7 +17,7 @@ type Stream struct {
 // maxFrameSize limits the bytes buffered for one frame.
 const maxFrameSize = 16 << 20
 
-// Write consumes b and calls OnFrame for each frame that it completes. It does not retain b.
+// Write consumes b and calls OnFrame for each frame that b completes. It does not retain b.
 func (s *Stream) Write(b []byte) {
 	if s.failed {
 		return
@@ -35,9 +34,10 @@ func (s *Stream) Write(b []byte) {
 	s.buf = append(s.buf[:0], s.buf[at:]...)
 }
 
-// next reports the header or frame at the start of b and returns its size, or 0 if it is incomplete.
+// next passes the protocol header or frame at the start of b to OnFrame, and returns the number of bytes consumed. It returns 0
+// if the header or frame is incomplete.
 func (s *Stream) next(b []byte) int {
-	if b[0] == 'A' { // as a frame size, this would exceed a gigabyte
+	if b[0] == 'A' { // a protocol header, because such a frame size would exceed 1 GiB
 		if len(b) < amqp.ProtocolHeaderSize {
 			return 0
 		}

@@ -13,8 +13,8 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// An Object is an ordered list of composite fields or map entries. Its text form is `a=1 b="x"`. Its JSON form is an
-// object, with Kind as the member "type".
+// An Object is an ordered list of composite fields or map entries. The text form is `a=1 b="x"`. The JSON form is an object, with
+// Kind as the member "type".
 type Object struct {
 	Kind    string // the composite type, such as "accepted", unless the enclosing field name implies it
 	Members []Member
@@ -31,24 +31,24 @@ type word string
 
 type list []any
 
-// Longer values are truncated to these limits.
+// Values that exceed these limits are truncated.
 const (
 	maxStringBytes = 256
 	maxBinaryBytes = 32
 	maxItems       = 32
-	maxDepth       = 8    // each level copies the text of the levels inside it
-	maxValues      = 1024 // in one frame or message; the text of a value can be 20 times as long as its encoding
+	maxDepth       = 8    // limited because each level copies the text of the levels nested in it
+	maxValues      = 1024 // per frame or message; a value's text can be 20 times as long as its encoding
 )
 
-// formatter converts decoded AMQP values into displayable ones.
+// formatter converts decoded AMQP values into displayable values.
 type formatter struct {
-	secret bool // a SASL frame: hide all but publicSASLFields
-	whole  bool // truncate no string, binary, list or map
+	secret bool // set for a SASL frame: hide all fields except publicSASLFields
+	whole  bool // do not truncate strings, binaries, lists or maps
 	depth  int  // the nesting level of the current value
-	values int  // converted so far
+	values int  // the number of values converted so far
 }
 
-// limit returns one of the limits above, unless values are shown whole.
+// limit returns n, which is a truncation limit such as maxItems, or math.MaxInt if p.whole is set.
 func (p *formatter) limit(n int) int {
 	if p.whole {
 		return math.MaxInt
@@ -56,9 +56,9 @@ func (p *formatter) limit(n int) int {
 	return n
 }
 
-// omitsFrom reports whether the current list or map is cut off before its item i.
+// omitsFrom reports whether item i and all later items of the current list or map are omitted.
 func (p *formatter) omitsFrom(i int) bool {
-	// The outermost fields stay, so that one large value does not hide the others.
+	// maxValues does not apply to the outermost fields, so that one large value does not hide the other fields.
 	exhausted := p.depth > 0 && p.values >= p.limit(maxValues)
 	return exhausted || i == p.limit(maxItems)
 }
@@ -74,7 +74,7 @@ func hidden(v any) word {
 	return "(hidden)"
 }
 
-// composite formats the fields of a composite. parent is the name of the field that holds it.
+// composite formats the fields of a composite. parent is the name of the field that holds the composite.
 func (p *formatter) composite(c composite, fields []any, parent string) Object {
 	o := Object{}
 	if c.name != parent {
@@ -155,7 +155,7 @@ func (p *formatter) value(v any, parent string) any {
 	return word(fmt.Sprintf("(%T)", v))
 }
 
-// isJSONScalar reports whether v is a null, a symbol or a floating-point number that JSON can represent as it is.
+// isJSONScalar reports whether v is a null, a symbol or a floating-point number that JSON can represent without conversion.
 func isJSONScalar(v any) bool {
 	switch v.(type) {
 	case nil, amqp.Symbol, float32, float64:
@@ -215,14 +215,14 @@ func (p *formatter) key(k any) string {
 	case amqp.Symbol:
 		return truncate(string(k))
 	}
-	return truncate(text(p.value(k, ""))) // quoting can double the length of a key at each level
+	return truncate(text(p.value(k, ""))) // Truncate, because quoting can double the length of a key at each level of nesting.
 }
 
 func (p *formatter) bytes(b []byte) any {
 	return formatBinary(b, int64(len(b)), p.limit(maxBinaryBytes))
 }
 
-// formatBinary formats up to maxBytes of b, the start of a value of size bytes, in hexadecimal.
+// formatBinary formats up to maxBytes of b in hexadecimal. b is the start of a value whose full length is size bytes.
 func formatBinary(b []byte, size int64, maxBytes int) word {
 	shown := b[:min(len(b), maxBytes)]
 	if int64(len(shown)) < size {
@@ -233,7 +233,7 @@ func formatBinary(b []byte, size int64, maxBytes int) word {
 
 func truncate(s string) string { return truncateTo(s, maxStringBytes) }
 
-// truncateTo shortens s to at most end bytes, on a character boundary, and notes its full length.
+// truncateTo shortens s to at most end bytes, on a character boundary, and appends the original length.
 func truncateTo(s string, end int) string {
 	if len(s) <= end {
 		return s
@@ -296,7 +296,8 @@ func text(v any) string {
 // MarshalJSON encodes o as a JSON object, preserving the order of its members.
 func (o Object) MarshalJSON() ([]byte, error) { return o.appendJSON(nil) }
 
-// appendJSON encodes all levels of v into one buffer. With json.Marshal, each level would copy those inside it.
+// appendJSON encodes all nesting levels of v into one buffer. With json.Marshal, each level would copy the output of the inner
+// levels.
 func appendJSON(b []byte, v any) ([]byte, error) {
 	switch v := v.(type) {
 	case Object:

@@ -1,15 +1,19 @@
-// Package account charges users for what they hold, and decides who may take more (guarantee G15).
+// Package account tracks how much of each shared resource a user holds, and decides whether the user may take more (guarantee
+// G15).
 //
-// One rule, [Claim.Check], covers every resource:
+// A cap limits one user, and a bound limits all users together. One rule, [Claim.Check], covers every resource:
 //
-//  1. A user stays within the cap that the policy gives it.
-//  2. All users together stay within the resource's bound.
-//  3. The last tenth of the bound is refused to a user who holds more than half of it.
+//  1. A user must stay within the cap that the policy sets for the user.
+//  2. All users together must stay within the resource's bound.
+//  3. The last tenth of the bound is reserved: it is refused to a user who would hold more than half of the bound.
 //
-// Equal shares were rejected: most clusters have one busy user, who should get nearly everything without configuration.
+// For example, with a bound of 1,000 connections and no cap, a single user can open 900 connections. The last 100 remain
+// available to other users.
 //
-// A [Ledger] counts what is held at one node. Owners of replicated state derive their counts from that state, and
-// check a Claim directly.
+// Equal shares were rejected, because most clusters have one busy user, who should get nearly everything without configuration.
+//
+// A [Ledger] counts what users hold at one node. Code that owns replicated state needs no Ledger: it derives the counts from that
+// state, and checks a Claim directly.
 package account
 
 import (
@@ -20,15 +24,15 @@ import (
 	"strings"
 )
 
-// Unlimited turns a cap or a bound off, as does 0.
+// Unlimited disables a cap or a bound. The value 0 has the same effect.
 const Unlimited = math.MaxUint64
 
 // Resource describes something that users share.
 type Resource struct {
-	Name    string // in refusals, metrics and `user show`, such as "connections"
+	Name    string // shown in refusals, metrics and `user show`, such as "connections"
 	Cap     string // the policy's user cap, such as "max-connections"; empty if there is none
 	Setting string // the setting that determines the bound; empty if the bound is fixed
-	Remedy  string // for a refusal at the bound; default "release some"
+	Remedy  string // the advice in a refusal at the bound; default: "release some"
 	Bytes   bool   // whether amounts are bytes, not counts
 }
 
@@ -45,7 +49,7 @@ func (r Resource) format(amount uint64) string {
 // Claim is a user's request for more of a resource. All numbers are in the resource's unit.
 type Claim struct {
 	Resource Resource
-	User     string // empty without logins
+	User     string // empty if clients do not log in
 	Amount   uint64 // what the user asks for
 	Held     uint64 // what the user holds already
 	Total    uint64 // what all users hold already, including Held
@@ -58,12 +62,12 @@ type Verdict uint8
 
 const (
 	Granted   Verdict = iota
-	OverCap           // the user would exceed its cap
-	OverBound         // the resource is used up
-	OverShare         // the remainder is reserved for other users
+	OverCap           // the user would exceed Claim.Cap
+	OverBound         // all users together would exceed Claim.Bound
+	OverShare         // the last tenth of Claim.Bound is reserved for other users
 )
 
-// Verdict decides the claim. Unlike Check, it never allocates.
+// Verdict decides whether the claim is granted. Unlike Check, Verdict never allocates.
 func (c Claim) Verdict() Verdict {
 	if isLimit(c.Cap) && exceeds(c.Held, c.Amount, c.Cap) {
 		return OverCap
@@ -74,7 +78,7 @@ func (c Claim) Verdict() Verdict {
 	if exceeds(c.Total, c.Amount, c.Bound) {
 		return OverBound
 	}
-	// The amount counts as held, or one large claim could take everything.
+	// Count Amount as already held, because otherwise one large claim could take the whole bound.
 	holdsMajority := exceeds(c.Held, c.Amount, c.Bound/2)
 	entersReserve := exceeds(c.Total, c.Amount, c.Bound-c.Bound/10)
 	if IsUser(c.User) && holdsMajority && entersReserve {
@@ -91,8 +95,9 @@ func (c Claim) Check() error {
 	return nil
 }
 
-// IsUser reports whether name is a user's login. The empty name and "anonymous" stand for all clients without one,
-// and names that begin with '$' belong to the system. Neither has to leave a share for others.
+// IsUser reports whether name belongs to a user who has logged in. The empty name and "anonymous" stand for all clients without a
+// login, and names that begin with '$' belong to the system. Such names do not have to leave the last tenth of a bound for other
+// users.
 func IsUser(name string) bool {
 	return name != "" && name != "anonymous" && !strings.HasPrefix(name, "$")
 }
@@ -104,7 +109,7 @@ func exceeds(held, amount, limit uint64) bool {
 	return held > limit || amount > limit-held
 }
 
-// Refusal is the error for a claim that was not granted. Its text names the cap or setting, and is meant for the client.
+// Refusal is the error for a claim that was not granted. The error text names the cap or setting, and is meant for the client.
 type Refusal struct {
 	Claim  Claim
 	Reason Verdict

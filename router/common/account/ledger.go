@@ -13,9 +13,10 @@ type Kind uint8
 const (
 	Connections Kind = iota
 	Links
-	// ConnectionMemory is what connections, sessions, links and transactions keep for as long as they exist.
+	// ConnectionMemory is the memory, in bytes, that connections, sessions, links and transactions hold for their whole lifetime.
 	ConnectionMemory
-	// Buffers is the memory that a connection can wait for or do without.
+	// Buffers is the memory, in bytes, that a connection borrows as needed. If none is available, the connection waits or does
+	// without.
 	Buffers
 	numKinds
 )
@@ -30,28 +31,29 @@ var resources = [numKinds]Resource{
 
 var publishRate = Resource{Name: "messages per second", Cap: "max-publish-rate"}
 
-// Resource describes the kind.
+// Resource returns the description of the resource that k identifies.
 func (k Kind) Resource() Resource { return resources[k] }
 
-// Amounts has a number for each Kind.
+// Amounts holds an amount for each Kind.
 type Amounts [numKinds]uint64
 
 // Ledger counts what each user holds at one node. It is safe for concurrent use.
 type Ledger struct {
 	bounds Amounts
 	caps   func(user string) Amounts
-	totals [numKinds]atomic.Int64 // the sums over all accounts, including forgotten ones
+	totals [numKinds]atomic.Int64 // the sums over all accounts, including accounts dropped by Forget
 
-	mu       sync.Mutex // guards accounts, and makes Take's check and charge one step
+	mu       sync.Mutex // guards accounts, and makes Take's check and charge atomic
 	accounts map[string]*Account
 }
 
-// NewLedger returns an empty ledger. It calls caps for every claim, so a new policy applies at once.
+// NewLedger returns an empty ledger. caps returns a user's caps. The ledger calls caps for every claim of a resource that has a
+// cap, so a new policy applies immediately.
 func NewLedger(bounds Amounts, caps func(user string) Amounts) *Ledger {
 	return &Ledger{bounds: bounds, caps: caps, accounts: map[string]*Account{}}
 }
 
-// Account returns the user's account, which it creates on first use.
+// Account returns the user's account, creating the account on first use.
 func (l *Ledger) Account(user string) *Account {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -63,33 +65,34 @@ func (l *Ledger) Account(user string) *Account {
 	return account
 }
 
-// Unlisted returns a new account for a holder that is not a login, such as an edge router. It has no caps, and Usage
-// leaves it out.
+// Unlisted returns a new account for a holder that is not a user, such as an edge router. The account has no caps, and does not
+// appear in Usage.
 func (l *Ledger) Unlisted(name string) *Account {
 	return &Account{ledger: l, user: name, unlisted: true}
 }
 
-// Total returns what all accounts hold together.
+// Total returns the amount of a resource that all accounts hold together.
 func (l *Ledger) Total(kind Kind) uint64 { return uint64(l.totals[kind].Load()) }
 
-// Bound returns what all accounts may hold together.
+// Bound returns the maximum amount of a resource that all accounts may hold together.
 func (l *Ledger) Bound(kind Kind) uint64 { return l.bounds[kind] }
 
-// Forget drops a removed user's account from the ledger. What it holds still counts until it is released.
+// Forget drops a removed user's account from the ledger. The amounts that the account holds count toward the totals until they
+// are released.
 func (l *Ledger) Forget(user string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	delete(l.accounts, user)
 }
 
-// Usage is what one user holds of one resource. Cap and Bound are as in Claim.
+// Usage reports how much one user holds of one resource. Cap and Bound are as in Claim.
 type Usage struct {
 	User     string
 	Resource Resource
 	Held     uint64
 	Cap      uint64
 	Bound    uint64
-	Refusals uint64 // since the account was created
+	Refusals uint64 // the claims refused since the account was created
 }
 
 // Accounts returns the users' accounts, ordered by name.
@@ -104,7 +107,8 @@ func (l *Ledger) Accounts() []*Account {
 	return accounts
 }
 
-// Usage returns a row for each user and kind, in that order.
+// Usage returns a row for each user and Kind, ordered by user and then by Kind. A user with a publish rate cap has an additional
+// row for that rate.
 func (l *Ledger) Usage() []Usage {
 	var rows []Usage
 	for _, account := range l.Accounts() {
@@ -119,7 +123,7 @@ func (l *Ledger) Usage() []Usage {
 				Refusals: account.refusals[kind].Load(),
 			})
 		}
-		// Publishes are counted only under a cap, so that other users pay nothing for it.
+		// Publishes are counted only for a user with a rate cap, so that the other users avoid the cost of counting.
 		if limit := account.Publishes.Limit(); limit > 0 {
 			tokens, delays := account.Publishes.recent()
 			rows = append(rows, Usage{User: account.user, Resource: publishRate, Held: tokens, Cap: limit, Refusals: delays})
@@ -130,8 +134,8 @@ func (l *Ledger) Usage() []Usage {
 
 // Account is one user's part of a Ledger. It is safe for concurrent use. A nil *Account grants every claim.
 type Account struct {
-	Publishes Rate // messages; see the policy's max-publish-rate
-	Overhead  Rate // work that moves no message, such as attaching links
+	Publishes Rate // limits published messages; see the policy's max-publish-rate
+	Overhead  Rate // limits work that moves no message, such as attaching links
 
 	ledger   *Ledger
 	user     string
@@ -143,10 +147,10 @@ type Account struct {
 // User returns the user's name.
 func (a *Account) User() string { return a.user }
 
-// Held returns what the user holds.
+// Held returns the amount of a resource that the user holds.
 func (a *Account) Held(kind Kind) uint64 { return uint64(a.held[kind].Load()) }
 
-// Take charges amount to the user, or returns a *Refusal. The caller must Release what it took.
+// Take charges amount to the user, or returns a *Refusal. If Take succeeds, the caller must Release the amount later.
 func (a *Account) Take(kind Kind, amount uint64) error {
 	if a == nil {
 		return nil
@@ -174,8 +178,7 @@ func (a *Account) Take(kind Kind, amount uint64) error {
 	return nil
 }
 
-// Within reports whether all users together, with amount more, would hold at most the given percentage of the bound.
-// It takes no lock.
+// Within reports whether the total of all users, plus amount, is at most the given percentage of the bound. It takes no lock.
 func (a *Account) Within(kind Kind, amount, percent uint64) bool {
 	if a == nil || !isLimit(a.ledger.bounds[kind]) {
 		return true
@@ -186,7 +189,7 @@ func (a *Account) Within(kind Kind, amount, percent uint64) bool {
 // Charge is like Take, but ignores the cap and the bound, and takes no lock.
 func (a *Account) Charge(kind Kind, amount uint64) { a.add(kind, int64(amount)) }
 
-// Release returns an amount that was charged to the user.
+// Release gives back an amount that Take or Charge has charged to the user.
 func (a *Account) Release(kind Kind, amount uint64) { a.add(kind, -int64(amount)) }
 
 func (a *Account) add(kind Kind, delta int64) {

@@ -6,10 +6,14 @@ import (
 	"time"
 )
 
-// Rate is a token bucket that can go into debt, so that its users take turns in the order of their reservations. The
-// zero value has no limit. It is safe for concurrent use.
+// Rate is a token bucket that can go into debt, so that callers proceed in the order of their reservations. The zero value has no
+// limit. A Rate is safe for concurrent use.
 //
-// Unlike rate.Limiter of golang.org/x/time, its limit can be read without a lock, and it has no debt after a change.
+// For example, with a limit of 100 per second and a burst of 1 s, a full bucket grants 100 tokens immediately. If two more
+// callers then reserve 50 tokens each, the first must wait 500 ms, and the second 1 s.
+//
+// Unlike rate.Limiter of golang.org/x/time, Rate lets callers read the limit without a lock, and clears the debt when the limit
+// changes.
 type Rate struct {
 	limit atomic.Uint64
 
@@ -18,11 +22,12 @@ type Rate struct {
 	paidUntil time.Time // when all reserved tokens will have been earned
 	delays    uint64
 
-	second            int64  // Unix time of current
-	current, previous uint64 // tokens reserved in that second, and in the one before
+	second            int64  // the Unix second that current counts
+	current, previous uint64 // tokens reserved in that second, and in the preceding second
 }
 
-// Set sets the tokens per second, and for how long unused ones accumulate. 0 and Unlimited remove the limit.
+// Set sets the limit in tokens per second. burst is how long unused tokens accumulate. A limit of 0 or Unlimited disables rate
+// limiting.
 func (r *Rate) Set(limit uint64, burst time.Duration) {
 	if !isLimit(limit) {
 		limit = 0
@@ -43,7 +48,7 @@ func (r *Rate) Limit() uint64 {
 	return r.limit.Load()
 }
 
-// Reserve takes n tokens, and returns how long the caller must wait before it uses them.
+// Reserve takes n tokens, and returns how long the caller must wait before using the tokens.
 func (r *Rate) Reserve(n uint64) time.Duration {
 	limit := r.Limit()
 	if limit == 0 {
@@ -65,7 +70,7 @@ func (r *Rate) Reserve(n uint64) time.Duration {
 	return wait
 }
 
-// Refund returns n tokens that were reserved and will not be used.
+// Refund gives back n tokens that were reserved and will not be used.
 func (r *Rate) Refund(n uint64) {
 	limit := r.Limit()
 	if limit == 0 {

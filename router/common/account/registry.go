@@ -6,22 +6,22 @@ import (
 	"weak"
 )
 
-// Registry shares one record per user among that user's connections, links and messages. It keeps a record only while
-// something else refers to it, so users that come and go leave nothing behind.
+// Registry shares one record per user among that user's connections, links and messages. The registry holds only weak pointers,
+// so a record is freed when nothing else refers to it, and users that come and go leak no memory.
 //
-// A record must therefore hold only counts that return to zero, and a caller that adds to a count must keep the record
-// until it has subtracted the same amount.
+// A record must therefore hold only counts that return to zero. A caller that adds to a count must keep a pointer to the record
+// until the caller has subtracted the same amount.
 //
-// Deleting a record when its user is removed was rejected. Messages outlive their user, and would still need the record.
+// Deleting a record when the user is removed was rejected, because messages outlive their user, and would still need the record.
 //
-// The zero value is an empty registry. It is safe for concurrent use.
+// The zero value is an empty registry. A Registry is safe for concurrent use.
 type Registry[K comparable, V any] struct {
 	mu      sync.Mutex
 	records map[K]weak.Pointer[V]
 	pruneAt int // Get prunes when records has this many entries
 }
 
-// Get returns the record of key. If there is none, it calls create, which must not use the registry.
+// Get returns the record of key. If there is no record, Get calls create, which must not use the registry.
 func (r *Registry[K, V]) Get(key K, create func() *V) *V {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -39,7 +39,7 @@ func (r *Registry[K, V]) Get(key K, create func() *V) *V {
 	return record
 }
 
-// All returns the records in no particular order. It can include records that are no longer in use.
+// All returns the records in no particular order. The result can include unused records that have not been garbage collected yet.
 func (r *Registry[K, V]) All() []*V {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -56,6 +56,6 @@ func (r *Registry[K, V]) All() []*V {
 // pruneLocked deletes the keys whose records the garbage collector has freed.
 func (r *Registry[K, V]) pruneLocked() {
 	maps.DeleteFunc(r.records, func(_ K, pointer weak.Pointer[V]) bool { return pointer.Value() == nil })
-	// Waiting until the size has doubled keeps the average cost of Get constant.
+	// Pruning again only when the size has doubled keeps the amortized cost of Get constant.
 	r.pruneAt = 2 * len(r.records)
 }

@@ -7,24 +7,28 @@ import (
 	"sync"
 )
 
-// ErrWaitingListFull is returned to a caller for whom [Slots] has no room to wait.
+// ErrWaitingListFull is returned by [Slots.Acquire] to a caller that is rejected or evicted because too many callers are waiting.
 var ErrWaitingListFull = errors.New("the waiting list is full")
 
-// Slots is a semaphore for short work, at which callers take turns by name.
+// Slots is a fair semaphore for short pieces of work. Each caller gives a name, such as a user name, and the names are served
+// round-robin.
 //
-// Each name has a line of its own, and a free slot goes to the next line in rotation. So the wait of a caller depends on
-// the number of other names, but not on how many callers they have. A full waiting list refuses the newest caller of
-// the longest line, so one name cannot keep the others from waiting either.
+// Each name has a line, which is a FIFO queue of waiting callers. A free slot goes to the next line in the rotation. A caller's
+// wait therefore depends on the number of other names, but not on how many callers use those names. For example, if 100 callers
+// are waiting as "a" when the first caller arrives as "b", at most one of the 100 gets a slot before "b" does.
+//
+// When more than MaxWaiting callers are waiting, the newest caller of the longest line gets ErrWaitingListFull. So one name
+// cannot lock out the other names by filling the waiting list either.
 //
 // Set the exported fields before the first use. Slots is then safe for concurrent use.
 type Slots struct {
-	Count      int // slots in all
-	PerName    int // slots that one name may hold; 0 allows all
-	MaxWaiting int // callers in all lines together; 0 if the owner bounds them
+	Count      int // the total number of slots
+	PerName    int // the most slots that one name may hold; 0 means no limit
+	MaxWaiting int // the most callers in all lines together; 0 if the owner of Slots limits the callers
 
 	mu       sync.Mutex
-	lines    map[string]*slotLine // of the names that hold a slot or wait
-	rotation []*slotLine          // exactly the lines that have waiters, the next one first
+	lines    map[string]*slotLine // the lines of the names that hold or wait for a slot
+	rotation []*slotLine          // exactly the lines that have waiters, in serving order
 	held     int
 	waiting  int
 }
@@ -32,10 +36,11 @@ type Slots struct {
 type slotLine struct {
 	name    string
 	held    int
-	waiters []chan error // oldest first; each receives one value, when it leaves the line
+	waiters []chan error // oldest first; each receives one result, on leaving the line
 }
 
-// Acquire waits for a slot. The caller must call release once, unless the error is ErrWaitingListFull or that of ctx.
+// Acquire waits for a slot. On success, the caller must call release exactly once. The error is either ErrWaitingListFull or
+// ctx.Err().
 func (s *Slots) Acquire(ctx context.Context, name string) (release func(), err error) {
 	result := make(chan error, 1)
 	line := s.join(name, result)
@@ -94,7 +99,7 @@ func (s *Slots) release(line *slotLine) {
 	s.grantLocked()
 }
 
-// grantLocked gives out at most one slot. That suffices, because it runs after each new waiter and each release.
+// grantLocked grants at most one slot. That is enough, because grantLocked runs after each new waiter and each release.
 func (s *Slots) grantLocked() {
 	if s.held >= s.Count {
 		return
@@ -110,7 +115,7 @@ func (s *Slots) grantLocked() {
 	s.answerLocked(line, 0, nil)
 }
 
-// answerLocked ends the wait of the line's i-th caller.
+// answerLocked sends err to the line's i-th waiter, and removes the waiter from the line. A nil err grants a slot.
 func (s *Slots) answerLocked(line *slotLine, i int, err error) {
 	line.waiters[i] <- err
 	line.waiters = slices.Delete(line.waiters, i, i+1)

@@ -1,13 +1,13 @@
 package account
 
-// Tally counts what each user holds of one resource that has no cap. Unlike a Ledger it is not safe for concurrent use.
-// The zero value is empty and ready for use.
+// Tally counts how much each user holds of a single resource that has no cap. Unlike a Ledger, a Tally is not safe for concurrent
+// use. The zero value is empty and ready for use.
 type Tally struct {
-	held  map[string]int64 // has no zero values
+	held  map[string]int64 // by user; an entry that drops to zero is deleted
 	total int64
 }
 
-// Add charges amount to a user, or returns it if it is negative.
+// Add charges amount to a user. A negative amount releases an earlier charge.
 func (t *Tally) Add(user string, amount int64) {
 	if t.held == nil {
 		t.held = map[string]int64{}
@@ -19,10 +19,10 @@ func (t *Tally) Add(user string, amount int64) {
 	}
 }
 
-// Held returns what a user holds.
+// Held returns the amount that a user holds.
 func (t *Tally) Held(user string) int64 { return t.held[user] }
 
-// Total returns what all users hold.
+// Total returns the amount that all users hold together.
 func (t *Tally) Total() int64 { return t.total }
 
 // Allows reports whether a user's Claim for amount would be granted.
@@ -31,8 +31,11 @@ func (t *Tally) Allows(user string, amount, bound int64) bool {
 	return claim.Verdict() == Granted
 }
 
-// Excess is for a resource that is taken back instead of being refused. It returns the user who is furthest beyond its
-// share of bound, and by how much. The amount is 0 if no user is.
+// Excess returns the user who is furthest beyond the share of bound that Claim.Check allows, and the amount by which the user
+// exceeds that share. The amount is 0 if no user does. Excess is for a resource that is reclaimed afterward instead of being
+// refused.
+//
+// For example, if bound is 1,000, the total is 950, and one user holds 800, that user must give back 50 to free the last tenth.
 func (t *Tally) Excess(bound int64) (user string, amount int64) {
 	inReserve := t.total - (bound - bound/10)
 	if inReserve <= 0 {

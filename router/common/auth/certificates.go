@@ -8,8 +8,8 @@ import (
 	"strings"
 )
 
-// A client certificate is revoked by its serial number, which the CA has signed. A hash of the whole certificate would
-// not do: its holder can turn an ECDSA signature into another valid one.
+// A client certificate is revoked by serial number, because the CA's signature covers the serial number. A hash of the whole
+// certificate would not work: the holder can turn an ECDSA signature into a different valid signature, which changes the hash.
 
 // Serial returns a certificate's serial number as OpenSSL prints it: two upper-case hexadecimal digits for each byte.
 func Serial(c *x509.Certificate) string { return formatSerial(c.SerialNumber) }
@@ -31,11 +31,11 @@ func ParseSerial(text string) (string, error) {
 	return formatSerial(n), nil
 }
 
-// CertificateCredential returns what Login.Credential calls the certificate with a serial number.
+// CertificateCredential returns the name that Login.Credential uses for the certificate with the given serial number.
 func CertificateCredential(serial string) string { return "certificate " + serial }
 
-// Presented records the verified chains of the client's TLS certificate. Revoking that certificate then ends the login,
-// also if the client has logged in with a password. It must precede Finish.
+// Presented records the verified chains of the client's TLS certificate. Revoking that certificate then ends the login, even if
+// the client has logged in with a password. Call Presented before Finish.
 func (l *Login) Presented(chains [][]*x509.Certificate) {
 	l.chains = chains
 	l.serial = Serial(chains[0][0])
@@ -54,7 +54,8 @@ func (l *Login) checkCertificate() error {
 	return l.guard.current().checkCertificate(l.serial)
 }
 
-// CRLsChanged notifies the watchers, so that they close the connections of clients that Config.CheckCRLs now refuses.
+// CRLsChanged notifies the watchers that the certificate revocation lists have changed, so that the watchers close the
+// connections of clients that Config.CheckCRLs no longer accepts.
 func (g *Guard) CRLsChanged() {
 	g.mu.Lock()
 	defer g.mu.Unlock()

@@ -10,34 +10,43 @@ import (
 	"github.com/posthouse/posthouse/router/common/account"
 )
 
-// Failed logins lock no one out, because many clients may share the address of a NAT or a load balancer. Instead, each
-// login under a name that is failing at its source must hold one of the source's few slots for answerDelay before it is
-// answered. Logins under other names do so only if the source fails under many names.
+// Failed logins are throttled to slow down password guessing. There is no lockout, because many clients may share the address of
+// a NAT or a load balancer.
 //
-//   - Whether and how long a login waits never depends on its own result. Otherwise a guesser could take a late answer
-//     for a wrong password, and would not have to wait for it. API tokens are the exception: a wrong one names no user,
-//     so it delays no valid one. Tokens are random and too long to guess.
-//   - A slot stays taken for the whole delay, even if the client hangs up.
-//   - Users take turns, so the failures of one user cost another at most one turn.
+// Failures are counted per source (see Source) and user name. A name that exceeds its allowance of failures is "failing" at that
+// source. Each login under a failing name must hold one of the source's delaySlots for answerDelay before the client gets the
+// result. Logins under other names are delayed only if more than allowedNames names fail at the source.
+//
+// For example, after 11 wrong passwords for alice within a second, alice is failing at that source for 10 s. The source's 4
+// slots, each held for 250 ms, then allow at most 16 guesses per second. Logins of bob, and logins of alice from other sources,
+// are not delayed.
+//
+//   - Whether and how long a login waits never depends on the result of that login. Otherwise an attacker could infer from a late
+//     answer that the password is wrong, and would not have to wait for the answer. API tokens are the exception: a wrong token
+//     names no user, so wrong tokens do not delay valid tokens. That is safe because tokens are random and too long to guess.
+//   - A slot stays taken for the whole delay, even if the client disconnects.
+//   - The slots serve users round-robin, so the failures of one user delay another user by at most one turn.
 const (
-	// A name may fail allowedFailures times at a source, and then once per failureInterval. Beyond that it is failing,
-	// until it has kept to this allowance for failingPeriod.
+	// A name may fail allowedFailures times in a burst at a source, and then once per failureInterval. A name that exceeds this
+	// allowance is failing until it has stayed within the allowance for failingPeriod.
 	allowedFailures = 10
 	failureInterval = time.Second
 	failingPeriod   = allowedFailures * failureInterval
-	// allowedNames is how many names may fail at a source within failingPeriod. Beyond that, every name is failing there.
+	// allowedNames is how many names may fail at a source within failingPeriod. If more names fail, every name counts as failing
+	// at that source.
 	allowedNames = 10
 
 	answerDelay = 250 * time.Millisecond
 	delaySlots  = 4
-	// maxDelayed is the length of a source's waiting list.
+	// maxDelayed is the most logins from one source that may wait for a slot.
 	maxDelayed = 128
 
 	maxSources = 10_000
 )
 
-// Source returns what counts as one origin of connections: the IPv4 address of remote, which is "host:port", or its
-// IPv6 /64, because one host usually has all of that. It is the zero Prefix if remote is not an IP address and port.
+// Source returns the network prefix that counts as a single origin of connections. remote is "host:port". The source is the whole
+// address for IPv4, and the /64 for IPv6, because one host usually owns a whole /64. Source returns the zero Prefix if remote is
+// not an IP address and port.
 func Source(remote string) netip.Prefix {
 	address, _ := netip.ParseAddrPort(remote)
 	ip := address.Addr().Unmap()
@@ -53,15 +62,16 @@ type failureTable struct {
 
 type sourceFailures struct {
 	names        []nameFailures // at most allowedNames
-	failingUntil time.Time      // for every name
+	failingUntil time.Time      // until this time, every name counts as failing
 	slots        account.Slots
 }
 
-// nameFailures is kept for any name that a client claims, so that delays do not reveal which users exist.
+// nameFailures tracks the failures of one name at one source. Every name that a client claims is tracked, even an unknown name,
+// so that delays do not reveal which users exist.
 type nameFailures struct {
-	name         uint64 // a hash, because the client chooses the length
+	name         uint64 // hashed, because the client chooses the name's length
 	lastFailure  time.Time
-	debt         time.Duration // from lastFailure until the allowance is whole again
+	debt         time.Duration // the time after lastFailure until the allowance has refilled
 	failingUntil time.Time
 }
 
@@ -96,8 +106,8 @@ func (s *sourceFailures) countFailure(name uint64, now time.Time) {
 	}
 }
 
-// observe counts a failure if failed is set. It returns the source's slots if the user was failing there before, and
-// otherwise nil. The two happen in one step, so that guesses gain nothing by running in parallel.
+// observe counts a failure if failed is set. It returns the source's slots if user was already failing at the source before this
+// call, and otherwise nil. The check and the count are atomic, so that an attacker gains nothing by guessing in parallel.
 func (t *failureTable) observe(source netip.Prefix, user string, failed bool) (slots *account.Slots) {
 	name := maphash.String(nameSeed, user)
 	t.mu.Lock()
@@ -117,7 +127,7 @@ func (t *failureTable) observe(source netip.Prefix, user string, failed bool) (s
 	return slots
 }
 
-// addLocked adds a source. A full table forgets an arbitrary one, which only gains a new allowance.
+// addLocked adds a source. If the table is full, an arbitrary source is evicted, which merely resets that source's allowance.
 func (t *failureTable) addLocked(source netip.Prefix) *sourceFailures {
 	if t.sources == nil {
 		t.sources = map[netip.Prefix]*sourceFailures{}
@@ -133,7 +143,8 @@ func (t *failureTable) addLocked(source netip.Prefix) *sourceFailures {
 	return s
 }
 
-// delay counts a failure if failed is set, and waits if the name is failing at the source. A login waits at most once.
+// delay counts a failure if failed is set, and waits if the login's user name is failing at the source. A login waits at most
+// once. delay returns ErrBusy if the login gets no slot, or if l.ctx ends.
 func (l *Login) delay(failed bool) error {
 	slots := l.guard.failures.observe(Source(l.actor.Remote), l.actor.User, failed)
 	if slots == nil || l.delayed {
@@ -146,7 +157,7 @@ func (l *Login) delay(failed bool) error {
 	} else {
 		err = ErrBusy
 	}
-	// A refusal is delayed too, which slows a client that retries at once.
+	// ErrBusy is delayed too, to slow down a client that retries immediately.
 	select {
 	case <-time.After(answerDelay):
 		return err
@@ -155,8 +166,8 @@ func (l *Login) delay(failed bool) error {
 	}
 }
 
-// knownName returns the name under which the login takes turns. All unknown users share the empty name, or a client
-// could get any number of turns by inventing names.
+// knownName returns the name under which the login waits in an account.Slots. All unknown users share the empty name, because
+// otherwise a client could get any number of turns by inventing names.
 func (l *Login) knownName() string {
 	if l.user == nil {
 		return ""

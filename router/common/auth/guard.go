@@ -22,27 +22,28 @@ import (
 type Config struct {
 	// Node is the name of this node.
 	Node string
-	// Required refuses anonymous clients. Otherwise they have every permission.
+	// Required makes the node refuse anonymous clients. If Required is false, anonymous clients have every permission.
 	Required bool
-	// Members are names that count as the cluster's members, which need no Grant, until they are removed. SetMembers and
-	// LearnMembers add the others. A final * matches any suffix. It is nil if routers do not prove their names with
-	// certificates; all of them are then trusted.
+	// Members lists the router names that count as cluster members, and so need no Grant, until they are removed from the
+	// cluster. A final * matches any suffix. SetMembers and LearnMembers add further members. Members is nil if routers do not
+	// prove their names with certificates, in which case all routers are trusted.
 	Members []string
-	// FirstAdmin is the user whom this node makes an administrator if the cluster has none. It may be empty.
+	// FirstAdmin is the user whom this node makes an administrator if the cluster has no administrator. It may be empty.
 	FirstAdmin string
-	// CheckCRLs, if set, returns an error if a CA has revoked the client certificate with these verified chains. It
-	// must not block. Call CRLsChanged when its results may have changed.
+	// CheckCRLs, if set, returns an error if a CA has revoked the client certificate with these verified chains. CheckCRLs must
+	// not block. Call Guard.CRLsChanged when the revocation lists may have changed.
 	CheckCRLs func(chains [][]*x509.Certificate) error
 
 	Audit      *slog.Logger          // receives failed logins, denials and admin actions; default: discard
 	Registerer prometheus.Registerer // default: no metrics
 }
 
-// Guard holds a node's copy of the State, and authenticates and authorizes with it. It is safe for concurrent use.
+// Guard holds a node's copy of the State, and uses the State to authenticate and authorize clients and routers. A Guard is safe
+// for concurrent use.
 type Guard struct {
 	cfg              Config
 	hashes           atomic.Pointer[userHashes]
-	state            atomic.Pointer[State] // nil until one is received or loaded
+	state            atomic.Pointer[State] // nil until a State is received or loaded
 	members          atomic.Pointer[Members]
 	formation        atomic.Pointer[string]
 	mustDiscardCache atomic.Bool
@@ -55,7 +56,7 @@ type Guard struct {
 	recent    recentUsers
 	failures  failureTable
 	deletions deletionLimiters
-	hashing   account.Slots // keeps password hashes to half of the cores
+	hashing   account.Slots // limits password hashing and JWT verification to half of the cores
 
 	failedLogins *prometheus.CounterVec
 	denials      *prometheus.CounterVec
@@ -65,7 +66,7 @@ type Guard struct {
 	ownsMembers bool // SetMembers has been called
 }
 
-// Interfaces through which principals reach a node. They label the metrics and the audit records.
+// The interfaces through which clients and routers reach a node. These values label the metrics and the audit records.
 const (
 	ViaAMQP   = "amqp"
 	ViaAdmin  = "admin"
@@ -99,11 +100,11 @@ func NewGuard(cfg Config) *Guard {
 // Required reports whether clients must log in.
 func (g *Guard) Required() bool { return g.cfg.Required }
 
-// State returns the current State, or nil if this node has never received one.
+// State returns the current State, or nil if this node has never received a State.
 func (g *Guard) State() *State { return g.state.Load() }
 
-// Update installs an encoded State and notifies the watchers. Unless force is set, it ignores an older version, because
-// a partitioned node must not bring a revoked user back.
+// Update installs an encoded State and notifies the watchers. Unless force is set, Update ignores a State of the same cluster
+// (see State.Key) that is not newer than the current State, because a partitioned node must not bring a revoked user back.
 func (g *Guard) Update(encoded []byte, force bool) error {
 	err := g.install(encoded, force)
 	if err == nil {
@@ -133,8 +134,8 @@ func (g *Guard) notifyLocked() {
 	}
 }
 
-// Watch registers a function that is called after each change of the State, the members or the CRLs. It must neither
-// block nor change the Guard.
+// Watch registers f to be called after each change of the State, the members or the CRLs. f must neither block nor change the
+// Guard.
 func (g *Guard) Watch(f func()) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -145,15 +146,18 @@ var noState = NewState()
 
 func (g *Guard) current() *State { return cmp.Or(g.State(), noState) }
 
-// Admit returns an error unless a router may join the network here, as an interior router or as an edge. A node that is
-// not a member admits any until it has a State, because its only path to the cluster may lead through that router. Such a
-// router still has an empty Grant. But a node that requires logins admits no edge without a State.
+// Admit returns an error unless a router may connect to this node, as an interior router if interior is set, and otherwise as an
+// edge.
+//
+// Until a non-member node has a State, the node admits any router, because the node's only path to the cluster may lead through
+// that router. Such a router still has an empty Grant. As an exception, a node that requires logins admits no edge until the node
+// has a State.
 func (g *Guard) Admit(router string, interior bool) error {
 	switch grant := g.current().GrantOf(router); {
 	case g.Removed(router):
 		return g.CheckRemoved(router)
 	case !interior && g.cfg.Required && g.State() == nil:
-		return ErrNoState // the edge's users would have no permissions here, so their links would end
+		return ErrNoState // The edge's users would have no permissions on this node, so their links would be detached.
 	case g.Trusts(router), g.State() == nil && !g.Trusts(g.cfg.Node):
 		return nil
 	case g.State() == nil:
@@ -167,7 +171,8 @@ func (g *Guard) Admit(router string, interior bool) error {
 	return nil
 }
 
-// Grant returns the limits of a router. It returns nil if the router is trusted, and an empty Grant if it has none.
+// Grant returns the Grant that limits a router. The result is nil, which allows everything, if the router is trusted. The result
+// is an empty Grant, which allows nothing, if the router has no grant or is a removed member.
 func (g *Guard) Grant(router string) *Grant {
 	switch {
 	case g.Trusts(router):
@@ -186,7 +191,7 @@ func (g *Guard) User(name string) *Permissions {
 	return g.through(g.current().permissions(name), g.cfg.Node)
 }
 
-// UserID returns the ID of a user, or "" for an anonymous or unknown one.
+// UserID returns the ID of a user, or "" for an anonymous or unknown user.
 func (g *Guard) UserID(name string) string {
 	if u := g.current().Users[name]; u != nil {
 		return u.ID
@@ -194,13 +199,13 @@ func (g *Guard) UserID(name string) string {
 	return ""
 }
 
-// Router returns the permissions of another router, for requests that it does not attribute to a user.
+// Router returns the permissions of another router, for requests that the router does not attribute to a user.
 func (g *Guard) Router(name string) *Permissions {
 	return g.through(unrestricted(""), name, g.cfg.Node)
 }
 
 // UserAt returns the permissions of a user who is connected to another router. The caller must also verify the user with
-// CheckUser. Whether anonymous clients may connect is that router's decision.
+// Permissions.CheckUser. The other router decides whether anonymous clients may connect.
 func (g *Guard) UserAt(name, router string) *Permissions {
 	if name == Anonymous {
 		return g.through(unrestricted(name), router, g.cfg.Node)
@@ -208,7 +213,7 @@ func (g *Guard) UserAt(name, router string) *Permissions {
 	return g.through(g.current().permissions(name), router, g.cfg.Node)
 }
 
-// through limits p by the grants of the routers.
+// through limits p by the grants of the given routers, and returns p.
 func (g *Guard) through(p *Permissions, routers ...string) *Permissions {
 	for _, router := range routers {
 		if grant := g.Grant(router); grant != nil {
@@ -223,12 +228,12 @@ type Actor struct {
 	Via    string // ViaAMQP, ViaAdmin or ViaRouter
 	Remote string // network address; may be empty
 	User   string // may be empty
-	Router string // with ViaRouter
+	Router string // set if Via is ViaRouter
 
-	// The holder of a JWT. Several may log in as the same user.
+	// These fields identify the holder of a JWT, because several holders may log in as the same user.
 	Issuer  string // a name in State.Issuers
 	Subject string
-	Name    string // readable, but not unique; may be empty
+	Name    string // human-readable, but not unique; may be empty
 }
 
 func (g *Guard) auditFor(a Actor) *slog.Logger {
@@ -244,20 +249,21 @@ func (g *Guard) auditFor(a Actor) *slog.Logger {
 	return g.cfg.Audit.With(attrs...)
 }
 
-// Audit records an event however many there are, so its rate needs another bound, such as a commit for each.
-// attrs must not contain secrets.
+// Audit records an event in the audit log, bypassing the log's rate limit. Something else must therefore limit the rate of such
+// events, such as a Raft commit for each event. attrs must not contain secrets.
 func (g *Guard) Audit(a Actor, message string, attrs ...any) {
 	g.auditFor(a).InfoContext(loglimit.Keep(), message, attrs...)
 }
 
-// Note records an event that destroys nothing, and that any user can cause. Unlike with Audit, repeats may be left out.
+// Note records an event that destroys nothing, and that any user can cause. Unlike with Audit, the log's rate limit may drop the
+// record.
 func (g *Guard) Note(a Actor, message string, attrs ...any) { g.auditFor(a).Info(message, attrs...) }
 
-// Denied counts a denial and records it in the audit log.
+// Denied counts a denial in the metrics, and records the denial in the audit log.
 func (g *Guard) Denied(a Actor, reason error, attrs ...any) {
 	g.CountDenial(a)
 	g.auditFor(a).Warn("access denied", append(attrs, "reason", reason.Error())...)
 }
 
-// CountDenial counts a denial without recording it, for one that repeats with every message.
+// CountDenial counts a denial without an audit record. Use it for a denial that repeats with every message.
 func (g *Guard) CountDenial(a Actor) { g.denials.WithLabelValues(a.Via).Inc() }

@@ -18,24 +18,25 @@ import (
 	"github.com/go-jose/go-jose/v4"
 )
 
-// DefaultMinSession is the MinSession of an issuer for which the administrator gives none.
+// DefaultMinSession is the value of Issuer.MinSession if the administrator does not specify a value.
 const DefaultMinSession = time.Hour
 
-// Issuer is an identity provider whose signed tokens (JWTs) log users in. Several may have the same URL, as Kubernetes
-// clusters do, if their keys or audiences differ.
+// Issuer is an identity provider whose signed tokens (JWTs) users can log in with. Several issuers may have the same URL, as
+// Kubernetes clusters do, if the keys or the audiences differ.
 type Issuer struct {
-	URL      string `json:"url"`          // a token's iss must equal it
-	Audience string `json:"audience"`     // a token's aud must contain it
+	URL      string `json:"url"`          // must equal a token's iss claim
+	Audience string `json:"audience"`     // must be in a token's aud claim
 	CA       string `json:"ca,omitempty"` // PEM, for HTTPS requests to the issuer; empty: the system's roots
 
-	// Keys are fetched from the issuer, unless StaticKeys is set. They are empty until the first fetch.
+	// Keys are fetched from the issuer, unless StaticKeys is set. Fetched keys are empty until the first fetch.
 	Keys       KeySet `json:"keys,omitempty"`
 	StaticKeys bool   `json:"staticKeys,omitempty"`
 
-	// MinSession is how long a connection stays open even if its token expires earlier. Zero is strict.
+	// MinSession is how long a connection may stay open even if the connection's token expires earlier. With zero, the connection
+	// is closed when the token expires.
 	MinSession time.Duration `json:"minSession,omitempty"`
 
-	// Console is nil if people do not sign in to the console through this issuer. Only members know it.
+	// Console is nil if people do not sign in to the console through this issuer. Only cluster members receive this field.
 	Console *ConsoleClient `json:"console,omitempty"`
 	// The endpoints come from the issuer's discovery document.
 	AuthorizationEndpoint string `json:"authorizationEndpoint,omitempty"`
@@ -53,8 +54,8 @@ type ConsoleClient struct {
 	Scopes      []string `json:"scopes,omitempty"` // in addition to openid
 }
 
-// ConsoleIssuer returns the issuer that has a console client, or nil. s may be nil. There is at most one, because with two,
-// one could trick the console into sending it the other's authorization code (RFC 9700, section 4.4).
+// ConsoleIssuer returns the issuer that has a console client, or nil. s may be nil. At most one issuer has a console client,
+// because a second issuer could trick the console into sending it the first issuer's authorization code (RFC 9700, section 4.4).
 func (s *State) ConsoleIssuer() (name string, _ *Issuer) {
 	for name, issuer := range cmp.Or(s, noState).Issuers {
 		if issuer.Console != nil {
@@ -64,8 +65,8 @@ func (s *State) ConsoleIssuer() (name string, _ *Issuer) {
 	return "", nil
 }
 
-// IssuerTransport returns a transport that trusts ca, which is an Issuer's CA. The caller must call CloseIdleConnections
-// afterwards: a TLS handshake that hangs outlives its request.
+// IssuerTransport returns an HTTP transport that trusts ca, the value of Issuer.CA. The caller must call CloseIdleConnections
+// afterward, because a hung TLS handshake would otherwise outlive the request.
 func IssuerTransport(ca string) *http.Transport {
 	transport := &http.Transport{Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true, MaxResponseHeaderBytes: 256 << 10}
 	if ca != "" {
@@ -112,7 +113,8 @@ func isPlainURL(text string, schemes ...string) bool {
 	return slices.Contains(schemes, u.Scheme) && u.Host != "" && u.User == nil
 }
 
-// publicIssuers returns what a router needs to verify tokens. It lists the fields, so that a new one stays with the members.
+// publicIssuers returns copies of the issuers with only the fields that a router needs to verify tokens. The fields are listed
+// explicitly, so that a newly added field is not sent to non-members by accident.
 func (s *State) publicIssuers() map[string]*Issuer {
 	public := map[string]*Issuer{}
 	for name, i := range s.Issuers {
@@ -121,7 +123,7 @@ func (s *State) publicIssuers() map[string]*Issuer {
 	return public
 }
 
-// KeySet holds the public keys with which an issuer signs.
+// KeySet holds the public keys that verify an issuer's tokens.
 type KeySet []jose.JSONWebKey
 
 const (
@@ -130,8 +132,8 @@ const (
 	maxRSABits    = 8192 // bounds the cost of checking a forged token
 )
 
-// ParseKeySet returns the signing keys in a JSON Web Key Set, ordered by ID. It skips keys that it cannot use (RFC 7517,
-// section 5). It returns an error if none is left, or if the set contains a secret.
+// ParseKeySet returns the signing keys in a JSON Web Key Set, ordered by ID. Unusable keys are skipped (RFC 7517, section 5).
+// ParseKeySet returns an error if no key or more than 32 keys remain, or if the set contains a private or symmetric key.
 func ParseKeySet(document []byte) (KeySet, error) {
 	var set struct {
 		Keys []json.RawMessage `json:"keys"`
@@ -149,7 +151,7 @@ func ParseKeySet(document []byte) (KeySet, error) {
 			return nil, fmt.Errorf("key %.100q is private or symmetric; give only public keys", key.KeyID)
 		}
 		if isSigningKey(key) {
-			// Certificate chains are large, and nothing checks them.
+			// Drop the key's certificate chain, which is large and is never checked.
 			keys = append(keys, jose.JSONWebKey{Key: key.Key, KeyID: key.KeyID, Algorithm: key.Algorithm})
 		}
 	}
@@ -177,12 +179,13 @@ func sameKey(a, b jose.JSONWebKey) bool {
 	return a.KeyID == b.KeyID && a.Algorithm == b.Algorithm && reflect.DeepEqual(a.Key, b.Key)
 }
 
-// Binding lets the holders of certain tokens log in as the user who has it.
+// Binding lets the holders of matching JWTs log in as a user. A user's bindings are in User.Logins.
 type Binding struct {
 	Issuer string `json:"issuer"` // a name in State.Issuers
 	// Claim is a name such as "sub" or "groups", or a path such as "realm_access.roles" or "kubernetes.io.namespace".
 	Claim string `json:"claim"`
-	// Value must equal the claim, one of its elements if it is a list, or one of its words if it is "scope" or "scp".
+	// Value must equal the claim. If the claim is a list, Value must equal an element. If Claim is "scope" or "scp", Value must
+	// equal one of the claim's space-separated words.
 	Value string `json:"value"`
 }
 
@@ -217,13 +220,15 @@ func (b Binding) matches(claims map[string]any) bool {
 	return false
 }
 
-// emailIsVerified requires the issuer's word, because some let anyone enter any address. Some issuers send a string.
+// emailIsVerified reports whether the issuer asserts that the email claim is verified. That is required because some issuers let
+// anyone enter any address. Some issuers send email_verified as a string instead of a boolean.
 func emailIsVerified(claims map[string]any) bool {
 	verified := claims["email_verified"]
 	return verified == true || verified == "true"
 }
 
-// findClaim returns the claim at a dotted path, or nil. Names may contain dots themselves, so it tries every split.
+// findClaim returns the claim at a dotted path, or nil. A claim's name may itself contain dots, as in "kubernetes.io", so
+// findClaim splits the path at the first dot whose prefix names a nested object.
 func findClaim(claims map[string]any, path string) any {
 	if claim, ok := claims[path]; ok {
 		return claim

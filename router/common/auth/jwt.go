@@ -17,21 +17,25 @@ import (
 	"github.com/go-jose/go-jose/v4/jwt"
 )
 
-// A JWT is one more credential of a user who exists: the token proves claims, and the user's bindings say which claims
-// suffice. Roles never come from the token, or a parent would have to believe an edge about them.
+// A JWT is an additional credential for an existing user. The token proves a set of claims, and the user's bindings (User.Logins)
+// say which claims suffice to log in. Roles never come from the token, because an interior router would then have to trust an
+// edge's report of a user's roles.
 //
-// Each node verifies with the keys in its State, so no login waits for the issuer or for a quorum. Keys that a token
-// carries or points to (jwk, jku, x5u) are ignored.
+// Each node verifies tokens with the keys in the node's own State, so no login waits for the issuer or for a quorum. Keys that a
+// token carries or points to (jwk, jku, x5u) are ignored.
 //
-// Anyone can send a token, and decoding one can take fifty times its size. So a login first reads only the three strings
-// that select a key (peekJWT). The library sees the token during the login's turn, and decodes the claims only if the
-// signature is right.
+// Anyone can send a token, and decoding a token can take fifty times the token's size in memory. So a login proceeds in steps:
+//
+//  1. peekJWT reads only the three strings that select a key: alg, kid and iss.
+//  2. The login waits for a slot of Guard.hashing. Only then does the JOSE library parse the token and verify the signature.
+//  3. The claims are decoded only if the signature is valid.
 
-// MaxJWTBytes bounds an encoded token.
+// MaxJWTBytes is the maximum size of an encoded token.
 const MaxJWTBytes = 16 << 10
 
-// maxHeaderBrackets bounds the objects and lists of a token's header. The library decodes them recursively, and the stack
-// that this takes outlasts the login's turn. A header with a key and certificate chains has five.
+// maxHeaderBrackets limits the number of JSON objects and arrays in a token's header. The JOSE library decodes nested values
+// recursively, and the goroutine's stack stays large after the login has released its slot of Guard.hashing. A header with a key
+// and certificate chains has five opening brackets.
 const maxHeaderBrackets = 32
 
 // clockSkew is how far the clocks of an issuer and a node may differ.
@@ -42,13 +46,13 @@ var signatureAlgorithms = []jose.SignatureAlgorithm{
 	jose.RS256, jose.RS384, jose.RS512, jose.PS256, jose.PS384, jose.PS512, jose.ES256, jose.ES384, jose.ES512, jose.EdDSA,
 }
 
-// ErrUnknownKey means that a token's key is not, or no longer, one of its issuer's. That is normal while the issuer rotates
-// its keys, so the client should try again.
+// ErrUnknownKey means that the key that signed a token is not, or is no longer, in the issuer's key set. That is normal while the
+// issuer rotates keys, so the client should retry.
 var ErrUnknownKey = errors.New("the token's signing key is unknown or retired; try again with a current token")
 
 var errMalformedJWT = errors.New("the token is not a well-formed signed JWT")
 
-// jwtShape is the look of a token: in base64, a JSON object begins with "ey" or "ew".
+// jwtShape matches text that looks like a JWT. In base64, a JSON object begins with "ey" or "ew".
 var jwtShape = regexp.MustCompile(`^e[wy][\w-]{10,}\.e[wy][\w-]+\.[\w-]*\s*$`)
 
 // IsJWT reports whether a secret looks like an issuer's token, rather than a password or an API token.
@@ -57,22 +61,25 @@ func IsJWT(secret string) bool { return jwtShape.MatchString(secret) }
 // signedToken is a token whose signature has been verified.
 type signedToken struct {
 	issuerName string
-	issuer     *Issuer // as of the login
+	issuer     *Issuer // the issuer's configuration at the time of the login
 	key        jose.JSONWebKey
 	header     jose.Header
 	standard   jwt.Claims
 	claims     map[string]any
-	// requestDeadline ends a long API request, such as a trace. It is zero for connections and sessions: see Login.Lifetime.
+	// requestDeadline ends a long-running admin API request, such as a trace. The deadline is zero for connections and sessions,
+	// which use Login.Lifetime instead.
 	requestDeadline time.Time
-	// consoleClient is the client ID for which the console has received this ID token. It is empty for other tokens.
+	// consoleClient is the client ID for which the console has received this ID token, or empty if the token is not the console's
+	// ID token.
 	consoleClient string
 }
 
-// OnUnknownKey sets the function that is called with an issuer's name when a token has a key that a fetch might find.
-// Anyone can cause calls, so it must limit its own rate. It must not block.
+// OnUnknownKey sets the function that is called with an issuer's name when no known key verifies a token, so that fetching the
+// issuer's keys again might help. Anyone can cause such calls, so f must do its own rate limiting. f must not block.
 func (g *Guard) OnUnknownKey(f func(issuer string)) { g.unknownKey.Store(&f) }
 
-// verifySignature returns the token once for each of the issuers that has its URL and its key, or else an error.
+// verifySignature returns a signedToken for each issuer whose URL matches the token's iss claim and whose key verifies the
+// signature. It returns an error if there is no such issuer.
 func (l *Login) verifySignature(issuers map[string]*Issuer, encoded string) ([]*signedToken, error) {
 	encoded = strings.TrimSpace(encoded) // a token file may end with a newline
 	header, issuerURL, err := peekJWT(encoded)
@@ -97,7 +104,8 @@ func (l *Login) verifySignature(issuers map[string]*Issuer, encoded string) ([]*
 		return signed, err
 	}
 
-	// A wrong signature may be from a new key too: some issuers reuse a key's ID, or send none.
+	// Refresh the keys even if the key ID was known. A signature that does not match may be from a new key, because some issuers
+	// reuse key IDs or send no key ID.
 	for _, name := range names {
 		if refresh := l.guard.unknownKey.Load(); refresh != nil && !issuers[name].StaticKeys {
 			(*refresh)(name)
@@ -115,16 +123,16 @@ func ClaimedIssuer(token string) (string, error) {
 	return issuerURL, err
 }
 
-// claimedHeader is what a login reads of a token's header before its turn.
+// claimedHeader is the unverified part of a token's header that a login reads before waiting for a slot of Guard.hashing.
 type claimedHeader struct {
 	Algorithm jose.SignatureAlgorithm `json:"alg"`
 	KeyID     string                  `json:"kid"`
 }
 
-// peekJWT returns the header and the issuer that a token claims. It skips all other values without decoding them.
+// peekJWT returns the header and the issuer that a token claims, and skips all other values without decoding them.
 //
-// It uses the library's JSON decoder, because encoding/json would take a claim "ISS" for the issuer. It does not pass on the
-// library's errors, which may quote the token.
+// peekJWT uses the JOSE library's case-sensitive JSON decoder, because encoding/json would mistake a claim "ISS" for the issuer.
+// The library's errors are not passed on, because they may quote the token.
 func peekJWT(encoded string) (header claimedHeader, issuerURL string, _ error) {
 	if len(encoded) > MaxJWTBytes {
 		return header, "", fmt.Errorf("the token has %d bytes, and the limit is %d; have the issuer include fewer claims",
@@ -159,13 +167,14 @@ func (t *signedToken) checkClaims(audience string) error {
 	reportsEvent := strings.HasSuffix(strings.ToLower(kind), "logout+jwt") || t.claims["events"] != nil
 	switch {
 	case reportsEvent:
-		// The issuer signs these with the same key, and sends them to other applications (RFC 8417, section 4).
+		// The issuer signs event tokens with the same key as login tokens, and sends them to other applications (RFC 8417,
+		// section 4).
 		return errors.New("the token reports a logout or another event; use an access token or an ID token")
 	case t.standard.Subject == "":
-		// The audit log could not name its holder.
+		// Without a subject, the audit log could not name the token's holder.
 		return errors.New("the token has no subject (sub); have the issuer set one")
 	case t.standard.Expiry == nil:
-		// The library would accept it forever.
+		// The JOSE library would accept such a token forever.
 		return errors.New("the token has no expiry (exp); have the issuer set one")
 	}
 	err := t.standard.ValidateWithLeeway(jwt.Expected{AnyAudience: jwt.Audience{audience}}, clockSkew)
@@ -180,7 +189,8 @@ func (t *signedToken) checkClaims(audience string) error {
 	return err
 }
 
-// checkIDToken returns an error unless the token answers the console's request (OpenID Connect Core, section 3.1.3.7).
+// checkIDToken returns an error unless the token is a valid response to the console's sign-in request (OpenID Connect Core,
+// section 3.1.3.7).
 func (t *signedToken) checkIDToken(nonce string) error {
 	client := t.issuer.Console.ID
 	switch authorizedParty := t.text("azp"); {
@@ -192,7 +202,7 @@ func (t *signedToken) checkIDToken(nonce string) error {
 	return t.checkClaims(client)
 }
 
-// text returns a claim if it is a string.
+// text returns the value of a string claim, or "" if the claim is missing or is not a string.
 func (t *signedToken) text(claim string) string {
 	text, _ := t.claims[claim].(string)
 	return text
@@ -202,12 +212,12 @@ func (t *signedToken) readableName() string {
 	return cmp.Or(t.text("preferred_username"), t.text("email"))
 }
 
-// isBoundTo reports whether the token may log in as a user, who may be nil.
+// isBoundTo reports whether the token matches a binding of u, and so may log in as u. u may be nil.
 func (t *signedToken) isBoundTo(u *User) bool {
 	return u != nil && slices.ContainsFunc(u.Logins, func(b Binding) bool { return b.Issuer == t.issuerName && b.matches(t.claims) })
 }
 
-// revoked returns why s no longer accepts the token for a user, or nil.
+// revoked returns the reason why s no longer accepts the token for user u, or nil if the token is still accepted.
 func (t *signedToken) revoked(s *State, u *User) error {
 	switch issuer := s.Issuers[t.issuerName]; {
 	case issuer == nil || issuer.URL != t.issuer.URL || issuer.Audience != t.issuer.Audience:

@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-// Errors of a login. They do not reveal whether a user exists.
+// The errors of a login. None of these errors reveals whether a user exists.
 var (
 	ErrCredentials = errors.New("unknown user or wrong password")
 	ErrToken       = errors.New("the API token is unknown, revoked or expired")
@@ -22,46 +22,47 @@ var (
 var ErrPasswordChanged = errors.New("the user's password has changed; log in with the new one")
 
 // Login is one attempt to authenticate. Call one of Verifiers, Password, Token, JWT, IDToken and Certificate, and then Finish.
-// Each of them may wait for some seconds. A Login is not safe for concurrent use until Finish has returned.
+// Each of these methods may block for several seconds. A Login is not safe for concurrent use until Finish has returned.
 type Login struct {
 	guard    *Guard
-	ctx      context.Context // ends the waits
+	ctx      context.Context // cancels the login's waits
 	actor    Actor
-	user     *User     // as of the login; nil for an unknown or anonymous user
-	password *Verifier // of the password that the user has proved
-	serial   string    // of the certificate that the user has presented
-	token    string    // the ID of the token that the user has presented
-	delayed  bool      // it has waited because of earlier failures
+	user     *User     // the user at the time of the login; nil if unknown or anonymous
+	password *Verifier // the verifier that the client's password has matched
+	serial   string    // the serial number of the client's certificate
+	token    string    // the ID of the API token that the client has presented
+	delayed  bool      // the login has been delayed because of earlier failures
 
 	chains        [][]*x509.Certificate // see Presented
 	triedPassword bool
-	jwt           *signedToken // set once its signature is verified, even if the login then fails
+	jwt           *signedToken // set once the signature is verified, even if the login then fails
 }
 
-// Login is LoginContext for a login that nothing cancels.
+// Login is like LoginContext, but the login cannot be canceled.
 func (g *Guard) Login(via, remote string) *Login {
 	return g.LoginContext(context.Background(), via, remote)
 }
 
-// LoginContext begins a login from a network address. via is ViaAMQP or ViaAdmin. If ctx ends while the login waits, it
-// fails with ErrBusy.
+// LoginContext begins a login from the network address remote. via is ViaAMQP or ViaAdmin. If ctx ends while the login waits, the
+// login fails with ErrBusy.
 func (g *Guard) LoginContext(ctx context.Context, via, remote string) *Login {
 	return &Login{guard: g, ctx: ctx, actor: Actor{Via: via, Remote: remote}}
 }
 
-// Progress is how far a login has come.
+// Progress is the stage that a login has reached.
 type Progress uint8
 
 // The values of Progress.
 const (
 	Named     Progress = iota // the client has named a user
-	Hashing                   // its password is being hashed, or waits for that; Named follows
+	Hashing                   // a password or JWT is being verified, or is queued for that; Named follows
 	Succeeded                 // the client has logged in
 )
 
 type progressKey struct{}
 
-// WithProgress returns a context whose logins report their progress. user is empty if no such user exists.
+// WithProgress returns a context for LoginContext that makes the login call report at each stage. The user argument of report is
+// empty if the client has named a user that does not exist.
 func WithProgress(ctx context.Context, report func(user string, progress Progress)) context.Context {
 	return context.WithValue(ctx, progressKey{}, report)
 }
@@ -72,14 +73,15 @@ func (l *Login) reportProgress(progress Progress) {
 	}
 }
 
-// Actor returns who has logged in, or has tried to.
+// Actor identifies the client that has logged in, or has tried to log in.
 func (l *Login) Actor() Actor { return l.actor }
 
 // CredentialSeparator separates the parts of Login.Credential.
 const CredentialSeparator = ", "
 
-// Credential names what a successful login has presented: "password 5f0c91ab", "certificate SERIAL", "token ID" or "issuer NAME".
-// A certificate may follow one of the others. It is empty if the client has presented nothing, and reveals no secret.
+// Credential names the credentials that a successful login has presented: "password 5f0c91ab", "certificate SERIAL", "token ID"
+// or "issuer NAME". A certificate may follow any other credential, after CredentialSeparator. The result reveals no secret, and
+// is empty if the client has presented nothing.
 func (l *Login) Credential() string {
 	var parts []string
 	switch {
@@ -96,7 +98,8 @@ func (l *Login) Credential() string {
 	return strings.Join(parts, CredentialSeparator)
 }
 
-// begin notes the claimed user.
+// begin records the user name that the client claims, and looks up the user. It returns ErrNoState if this node cannot check the
+// user's credentials yet.
 func (l *Login) begin(user string) error {
 	l.actor.User = user
 	s, err := l.guard.awaitState(l.ctx, user)
@@ -108,9 +111,9 @@ func (l *Login) begin(user string) error {
 	return nil
 }
 
-// Verifiers returns the verifiers against which the caller checks a user's SCRAM proof. The caller must pass the one that
-// matches to Proved. There are always two, with the same salt, so that a failure takes the same work for every name.
-// For an unknown user they are decoys.
+// Verifiers returns the verifiers against which the caller checks a user's SCRAM proof. The caller must pass the matching
+// verifier to Proved. There are always two verifiers, with the same salt, so that a failure takes the same work for every name.
+// If the user is unknown or has no password, both verifiers are decoys.
 func (l *Login) Verifiers(user string) ([]*Verifier, error) {
 	if err := l.begin(user); err != nil {
 		return nil, err
@@ -132,13 +135,14 @@ func (l *Login) Password(user, password string) error {
 	if err != nil {
 		return err
 	}
-	// The delay comes before the hash, so that it also bounds the CPU time of a failing source.
+	// Delay before hashing, so that the delay also limits the CPU time that a failing source can use.
 	if err := l.delay(false); err != nil {
 		return err
 	}
 	name := l.knownName()
 	if l.delayed {
-		name += " (failing)" // guesses from elsewhere must not fill the user's own line
+		// Wait in a separate line of Guard.hashing, so that guesses from a failing source do not queue ahead of the real user.
+		name += " (failing)"
 	}
 	l.reportProgress(Hashing)
 	defer l.reportProgress(Named)
@@ -176,7 +180,8 @@ func (l *Login) Token(secret string) error {
 
 func (t *Token) expired() bool { return !t.Expires.IsZero() && time.Now().After(t.Expires) }
 
-// Certificate checks that a verified client certificate names a user and has not been revoked. serial is its Serial.
+// Certificate checks that a verified client certificate names an existing user and has not been revoked. serial is the result of
+// Serial for the certificate.
 func (l *Login) Certificate(user, serial string) error {
 	if err := l.begin(user); err != nil {
 		return err
@@ -188,16 +193,17 @@ func (l *Login) Certificate(user, serial string) error {
 	return l.checkCertificate()
 }
 
-// Finish takes the result of the check and returns that of the login. It delays the answer after earlier failures, and
-// counts and logs failures.
+// Finish completes the login. err is the result of the credential check, and Finish returns the final result for the client.
+// Finish delays the answer if the user name is failing at the client's source (see delay.go), and counts and logs a failure.
 func (l *Login) Finish(err error) error {
 	anonymous := err == nil && l.user == nil
 	unchecked := errors.Is(err, ErrNoState) || errors.Is(err, ErrBusy)
-	// Stale tokens and new keys are common, and must not slow the other clients at their address.
+	// Stale JWTs and new signing keys are common, and must not slow down other clients at the same source. So a JWT with a valid
+	// signature or an unknown key is neither delayed nor counted toward throttling.
 	exemptFromDelay := l.jwt != nil || errors.Is(err, ErrUnknownKey)
 	if !anonymous && !unchecked && !exemptFromDelay {
 		if busy := l.delay(err != nil); busy != nil {
-			err = busy // a login that has not had its turn must not learn its result
+			err = busy // A login that has not served its delay must not reveal whether the credentials were right.
 		}
 	}
 	if err == nil {
@@ -211,7 +217,9 @@ func (l *Login) Finish(err error) error {
 	if !anonymous && l.actor.Via == ViaAMQP {
 		record := l.guard.Note
 		if l.guard.recent.add(l.actor.User) {
-			record = l.guard.Audit // a fleet that reconnects exceeds the log's allowance
+			// Always log the first login of each user in an hour. Many clients that reconnect at once would exceed the log's rate
+			// limit, and Note would then drop the record.
+			record = l.guard.Audit
 		}
 		record(l.actor, "logged in", "credential", l.Credential())
 	}
@@ -219,14 +227,15 @@ func (l *Login) Finish(err error) error {
 	return nil
 }
 
-// recentUsers is the set of users who have logged in. It is emptied every hour, so that removed users do not accumulate.
+// recentUsers is the set of users who have logged in recently. The set is emptied every hour, so that removed users do not
+// accumulate.
 type recentUsers struct {
 	mu    sync.Mutex
 	names map[string]bool
 	since time.Time
 }
 
-// add reports whether the user is new to the set.
+// add adds a user to the set, and reports whether the user was new.
 func (r *recentUsers) add(user string) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -239,8 +248,8 @@ func (r *recentUsers) add(user string) bool {
 	return isNew
 }
 
-// LoginFailed counts and logs a failed login. It does not count against the source, so call it directly only for a
-// failure that is no guess, such as a request without credentials.
+// LoginFailed counts and logs a failed login. The failure does not count toward throttling the source, so call LoginFailed
+// directly only for a failure that cannot be a password guess, such as a request without credentials.
 func (g *Guard) LoginFailed(a Actor, reason error) {
 	if errors.Is(reason, ErrNoState) {
 		return // not the client's fault
@@ -249,7 +258,7 @@ func (g *Guard) LoginFailed(a Actor, reason error) {
 	g.auditFor(a).Warn("login failed", "reason", reason.Error())
 }
 
-// Revoked returns why the credentials of a successful login are no longer valid, or nil.
+// Revoked returns the reason why the credentials of a successful login are no longer valid, or nil if they are still valid.
 func (l *Login) Revoked() error {
 	if err := l.checkCertificate(); err != nil {
 		return err

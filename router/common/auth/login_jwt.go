@@ -10,10 +10,10 @@ import (
 	"github.com/go-jose/go-jose/v4/jwt"
 )
 
-// ErrJWTNeedsTLS refuses a token that was sent in the clear.
+// ErrJWTNeedsTLS is the error for a JWT that was sent without TLS.
 var ErrJWTNeedsTLS = errors.New("an issuer's token is accepted only over TLS")
 
-// AmbiguousUserError means that a valid token is bound to several users, and that the client has named none.
+// AmbiguousUserError means that a valid token is bound to several users, and that the client has not named a user.
 type AmbiguousUserError struct {
 	Users []string // sorted
 }
@@ -22,8 +22,9 @@ func (e *AmbiguousUserError) Error() string {
 	return fmt.Sprintf("the token matches several users (%.1000s); name one", strings.Join(e.Users, ", "))
 }
 
-// JWT checks an issuer's token. If user is empty, it is the one user to whom the token is bound; several cause an
-// *AmbiguousUserError. Errors give the precise reason, and never contain the token. The caller must require TLS.
+// JWT checks an issuer's token. If user is empty, the client logs in as the only user to whom the token is bound. If there are
+// several such users, JWT returns an *AmbiguousUserError. Errors give the precise reason, and never contain the token. The caller
+// must require TLS.
 func (l *Login) JWT(user, token string) error {
 	if err := l.begin(user); err != nil {
 		return err
@@ -33,7 +34,8 @@ func (l *Login) JWT(user, token string) error {
 	if err != nil {
 		return err
 	}
-	// Issuers with the same URL and keys differ in their audience. If none fits, the first explains the refusal.
+	// Issuers with the same URL and keys differ in their audience. If no audience matches, use the first issuer, so that
+	// checkClaims explains the refusal.
 	fitting := slices.IndexFunc(signed, func(t *signedToken) bool { return t.standard.Audience.Contains(t.issuer.Audience) })
 	l.identify(signed[max(fitting, 0)])
 	if err := l.jwt.checkClaims(l.jwt.issuer.Audience); err != nil {
@@ -46,8 +48,8 @@ func (l *Login) JWT(user, token string) error {
 	return l.chooseUser(s, user)
 }
 
-// IDToken is JWT for the ID token that the console has received from its issuer. Its audience must be the console's
-// client, and its nonce that of the console's request.
+// IDToken is like JWT, but checks the ID token that the console has received from the console's issuer. The token's audience must
+// be the console's client ID, and the token's nonce must equal nonce, which comes from the console's sign-in request.
 func (l *Login) IDToken(user, token, nonce string) error {
 	if err := l.begin(user); err != nil {
 		return err
@@ -69,15 +71,16 @@ func (l *Login) IDToken(user, token, nonce string) error {
 	return l.chooseUser(s, user)
 }
 
-// keepVerified returns the candidates whose key has signed the token, with their claims. It takes turns with the password
-// hashes, so that forged tokens cannot occupy every core.
+// keepVerified returns the candidates whose key has signed the token, with the claims filled in. Verification needs a slot of
+// Guard.hashing, as password hashing does, so that forged tokens cannot occupy every core.
 func (l *Login) keepVerified(encoded string, candidates []*signedToken) (signed []*signedToken, _ error) {
 	if len(candidates) == 0 {
-		return nil, nil // an unknown key counts as no failure, so it must not get a place in the line
+		return nil, nil // An unknown key does not count as a failure and is not throttled, so the login must not queue for a slot.
 	}
 	line := l.knownName() + " (token)"
 	if l.guard.failures.observe(Source(l.actor.Remote), l.actor.User, false) != nil {
-		line += " (failing)" // forgeries from elsewhere must not fill the line of valid tokens
+		// Wait in a separate line of Guard.hashing, so that forgeries from a failing source do not queue ahead of valid tokens.
+		line += " (failing)"
 	}
 	l.reportProgress(Hashing)
 	defer l.reportProgress(Named)
@@ -95,7 +98,7 @@ func (l *Login) keepVerified(encoded string, candidates []*signedToken) (signed 
 		if !allowsAlgorithm || token.Claims(t.key.Key) != nil {
 			continue
 		}
-		// Without a destination, Claims has only verified the signature.
+		// Claims was called without a destination, so it verified the signature but decoded nothing.
 		if token.UnsafeClaimsWithoutVerification(&t.standard, &t.claims) != nil {
 			return nil, errMalformedJWT
 		}
@@ -105,7 +108,7 @@ func (l *Login) keepVerified(encoded string, candidates []*signedToken) (signed 
 	return signed, nil
 }
 
-// identify notes who holds the token, so that a refusal names them too.
+// identify records the token and its holder, so that the audit log names the holder even if the login fails.
 func (l *Login) identify(t *signedToken) {
 	l.jwt = t
 	l.actor.Issuer = t.issuerName
@@ -142,8 +145,9 @@ func (l *Login) chooseUser(s *State, user string) error {
 	return nil
 }
 
-// withTokenHint adds the likely cause to the failed password login of a user who has only tokens: Qpid JMS, for one, prefers
-// SCRAM. The result is only for the log, because it reveals that the user exists.
+// withTokenHint adds the likely cause to err if a client has tried a password for a user who can log in only with JWTs. That
+// happens with clients that prefer SCRAM, such as Qpid JMS. The result is only for the log, because the hint reveals that the
+// user exists.
 func (l *Login) withTokenHint(err error) error {
 	onlyTokens := l.user != nil && l.user.Password == nil && len(l.user.Logins) > 0
 	if l.triedPassword && onlyTokens {
@@ -152,8 +156,8 @@ func (l *Login) withTokenHint(err error) error {
 	return err
 }
 
-// Lifetime returns how long a session may last that begins now with this successful login: until its JWT expires, and at
-// least the issuer's MinSession. It returns false for other credentials.
+// Lifetime returns how long a session that begins now may last after this successful login: until the JWT expires, but at least
+// for Issuer.MinSession. It returns false if the login did not use a JWT.
 func (l *Login) Lifetime() (time.Duration, bool) {
 	if l.jwt == nil {
 		return 0, false

@@ -11,23 +11,25 @@ type Members struct {
 	Names   []string `json:"names"`
 	Removed []string `json:"removed,omitempty"`
 
-	// Formation is the ID of the raft.Formation that the list belongs to, and Source the member that has read the list
-	// from its replicas. Routers pass both on unchanged.
+	// Formation is the ID of the raft.Formation that the list belongs to. Source is the member that read the list from its own
+	// replicas. Routers forward both fields unchanged.
 	Formation string `json:"formation,omitempty"`
 	Source    string `json:"source,omitempty"`
 }
 
-// hasRemovedSourceOf reports whether other comes from a member that m has removed, and that now runs a cluster of its own. A recovery
-// gives such a list a version above all of the real cluster's. Within one formation, the name may have been added again.
+// hasRemovedSourceOf reports whether the list other comes from a member that m has removed, and that has since formed a separate
+// cluster. Versions cannot decide between such lists, because a recovery gives the removed member's list a higher version than
+// any list of the real cluster. If both lists have the same Formation, the result is false, because the member may have been
+// added again.
 func (m *Members) hasRemovedSourceOf(other *Members) bool {
 	return m.Formation != other.Formation && slices.Contains(m.Removed, other.Source)
 }
 
-// Members returns the newest member list that this node knows. Its Version is 0 if there is none.
+// Members returns the newest member list that this node knows. The Version is 0 if the node knows no list.
 func (g *Guard) Members() *Members { return g.members.Load() }
 
-// SetMembers installs the member list of this node's own replicas, and notifies the watchers if the names have changed.
-// The Guard ignores LearnMembers from then on.
+// SetMembers installs the member list that comes from this node's own replicas, and notifies the watchers if the names have
+// changed. The Guard ignores LearnMembers from then on.
 func (g *Guard) SetMembers(m Members) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -35,10 +37,13 @@ func (g *Guard) SetMembers(m Members) {
 	g.storeMembersLocked(&m)
 }
 
-// LearnMembers is like SetMembers for a node without replicas, which has m from a trusted router or from its own disk. It
-// ignores an older version, because a partitioned member must not bring a removed one back. A removal outranks the lists
-// of a cluster that the removed member has formed, whatever their versions; see Misled. If routers do not prove their
-// names, LearnMembers keeps only the Formation.
+// LearnMembers is like SetMembers, but for a node without replicas, which gets m from a trusted router or from disk.
+//
+// An older version is ignored, because a partitioned member must not bring a removed member back. However, a list that has
+// removed a member takes precedence over the lists of any cluster that the removed member has formed, regardless of the versions;
+// see MustDiscardCache.
+//
+// If routers do not prove their names, LearnMembers keeps only m.Formation.
 func (g *Guard) LearnMembers(m Members) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -54,12 +59,13 @@ func (g *Guard) LearnMembers(m Members) {
 	}
 }
 
-// Formation returns the ID that distinguishes this node's cluster from all others, including restored copies of it. It is empty
-// until the node has learned it.
+// Formation returns the ID that distinguishes this node's cluster from all other clusters, including restored copies of the same
+// cluster. The result is empty until the node has learned the ID.
 func (g *Guard) Formation() string { return *g.formation.Load() }
 
-// MustDiscardCache reports whether LearnMembers has returned to an older version, because the newer one came from a removed member.
-// The node may then have that member's users, addresses and terms too, which outrank the cluster's, and must discard them.
+// MustDiscardCache reports whether this node has followed a removed member's cluster, and LearnMembers has since returned to the
+// real cluster's older member list. The node may also have cached the removed member's users, addresses and terms. The node must
+// discard that cache, because the cached data would take precedence over the real cluster's data.
 func (g *Guard) MustDiscardCache() bool { return g.mustDiscardCache.Load() }
 
 func (g *Guard) storeMembersLocked(m *Members) {
@@ -80,7 +86,7 @@ func (g *Guard) Trusts(router string) bool {
 	case g.TrustsAll():
 		return true
 	case g.Removed(router):
-		return false // even if the configuration still names it
+		return false // even if Config.Members still lists the router
 	}
 	matches := func(pattern string) bool { return matchName(pattern, router) }
 	return slices.Contains(g.Members().Names, router) || slices.ContainsFunc(g.cfg.Members, matches)

@@ -6,7 +6,7 @@ import (
 	"slices"
 )
 
-// Passwords returns the verifiers of the user's passwords: none, the current one, or the current and the old one.
+// Passwords returns the verifiers of the user's passwords: none, only Password, or Password and OldPassword.
 func (u *User) Passwords() []*Verifier {
 	return slices.DeleteFunc([]*Verifier{u.Password, u.OldPassword}, func(v *Verifier) bool { return v == nil })
 }
@@ -19,9 +19,11 @@ func (u *User) Accepts(v *Verifier) bool {
 	return slices.ContainsFunc(u.Passwords(), func(own *Verifier) bool { return *own == *v })
 }
 
-// PasswordCredential returns the name of one of the user's passwords, such as "password 5f0c91ab". It may be logged.
+// PasswordCredential returns a name for the user's password with verifier v, such as "password 5f0c91ab". The name is safe to
+// log.
 func (u *User) PasswordCredential(v *Verifier) string {
-	// SCRAM tells anyone the salt. Without the user's secret ID, a reader of the name could test guesses against it.
+	// The hash includes the user's secret ID, because SCRAM reveals the salt to anyone. Without the ID, a reader of the log could
+	// test password guesses offline, by computing the name for each guess.
 	sum := sha256.Sum256(slices.Concat([]byte(u.ID), v.data[:]))
 	return "password " + hex.EncodeToString(sum[:4])
 }

@@ -28,18 +28,19 @@ func (a Action) String() string {
 	return [...]string{"send", "receive", "create", "create-queue", "forward"}[a]
 }
 
-// Permissions is what one principal may do at one node, under one version of the State. It is immutable.
+// Permissions describes what one principal (a user or a router) may do at one node, under one version of the State. A Permissions
+// is immutable.
 type Permissions struct {
-	// User is the user's name. It is Anonymous for a client that has not logged in, and empty for a router as a whole.
+	// User is the user's name. The name is Anonymous for a client that has not logged in, and empty if the principal is a router.
 	User string
 	// Roles are the user's roles.
 	Roles []string
 	// Level is the user's access to the admin API; 0 if the user does not exist.
 	Level Level
 
-	patterns [numActions][]string // with the user's name filled in
+	patterns [numActions][]string // by Action, with UserVariable replaced by the user's name
 	anyUser  bool                 // may send messages in the name of any user that the grants allow
-	via      []hop                // the restricted routers between the principal and the cluster
+	via      []hop                // the routers between the principal and the cluster that a Grant limits
 }
 
 // hop is a router that is limited by a grant.
@@ -53,7 +54,7 @@ var (
 	administrator = &Role{Send: everywhere, Receive: everywhere, Create: everywhere, CreateQueue: everywhere, Forward: everywhere}
 )
 
-// unrestricted returns the permissions of a principal that only the grants of its routers limit.
+// unrestricted returns permissions that allow everything. Guard.through then adds the limits of the routers' grants.
 func unrestricted(user string) *Permissions {
 	return &Permissions{User: user, Level: Administrator, patterns: administrator.patterns(), anyUser: true}
 }
@@ -96,16 +97,16 @@ func (s *State) CountReceivers() (count int) {
 	return count
 }
 
-// CheckReceive returns an error unless the roles of a user permit it to receive from a canonical address.
+// CheckReceive returns an error unless a user's roles permit receiving from a canonical address.
 func (s *State) CheckReceive(user, address string) error {
 	return s.permissions(user).Check(Receive, address)
 }
 
 // appliesTo reports whether a user's name can safely replace UserVariable in a role's pattern.
 func appliesTo(pattern, name string) bool {
-	// Under "${user}.#", the addresses of user a.b would lie within those of user a.
+	// With "${user}.#", the addresses of user "a.b" would be a subset of the addresses of user "a".
 	nests := strings.Contains(name, ".") && strings.Contains(pattern, UserVariable+".")
-	// For user "a,b", "${user}/#" would be a list of the address a and the addresses of user b.
+	// For user "a,b", "${user}/#" would expand to "a,b/#", which lists the address "a" and all addresses of user "b".
 	splits := model.IsList(name) && strings.Contains(pattern, UserVariable)
 	return !nests && !splits
 }
@@ -115,8 +116,8 @@ func (p *Permissions) MayBackUp() bool {
 	return p.Level >= Administrator || slices.Contains(p.Roles, BackupRole)
 }
 
-// Check returns an error, which explains the remedy, unless the action on a canonical address is permitted.
-// For a list, it must be permitted on every element.
+// Check returns an error, which explains the remedy, unless the action on a canonical address is permitted. If address is a list,
+// the action must be permitted on every element.
 func (p *Permissions) Check(action Action, address string) error {
 	for element := range model.Elements(address) {
 		if err := p.checkElement(action, element); err != nil {
@@ -126,8 +127,8 @@ func (p *Permissions) Check(action Action, address string) error {
 	return nil
 }
 
-// CheckBacklog returns an error unless the principal may receive from the addresses of the messages that a subscription has
-// stored before an edit. The list is empty if there are no such messages.
+// CheckBacklog returns an error unless the principal may receive the messages that a subscription stored before its addresses
+// were edited. addresses lists the addresses that such messages may have, and is empty if there are no such messages.
 func (p *Permissions) CheckBacklog(addresses string) error {
 	if addresses == "" {
 		return nil
@@ -142,7 +143,8 @@ func (p *Permissions) CheckBacklog(addresses string) error {
 
 func (p *Permissions) checkElement(action Action, address string) error {
 	if action == Receive && model.IsUnbound(address) {
-		return nil // no client can send to it, and the consumers of a queue must outlast its last binding
+		// No client can send to this placeholder address, and a queue's consumers must survive the removal of the last binding.
+		return nil
 	}
 	if !matchAny(p.patterns[action], address) {
 		verb := [...]string{"send to", "receive from", "create a durable subscription on", "create the queue", "forward to"}[action]
@@ -162,13 +164,13 @@ func (p *Permissions) checkElement(action Action, address string) error {
 	}
 	creates := action == Create || action == CreateQueue
 	if creates && p.User != "" {
-		return p.CheckUser(p.User) // it matters for the anonymous clients of a router
+		return p.CheckUser(p.User) // This check matters for anonymous clients, whom the router's Grant may not allow.
 	}
 	return nil
 }
 
-// CheckUser returns an error unless the principal may act as user: own its subscriptions, or name it as the user-id of a
-// message.
+// CheckUser returns an error unless the principal may act as user, which means owning that user's subscriptions, or naming that
+// user in the user-id of a message.
 func (p *Permissions) CheckUser(user string) error {
 	if user != p.User && !p.anyUser {
 		return fmt.Errorf("user %q may not act as %.200q", p.User, user)
@@ -181,7 +183,7 @@ func (p *Permissions) CheckUser(user string) error {
 	return nil
 }
 
-// CheckUserID is CheckUser for the user-id of a scanned message (AMQP 3.2.4). An absent or empty one passes.
+// CheckUserID applies CheckUser to the user-id of a scanned message (AMQP 3.2.4). An absent or empty user-id is allowed.
 func (p *Permissions) CheckUserID(s *amqp.Sections) error {
 	field, err := s.Property(amqp.PropertyUserID)
 	if field == nil || err != nil {
@@ -200,9 +202,9 @@ func (p *Permissions) CheckUserID(s *amqp.Sections) error {
 	}
 }
 
-// CheckForwarded returns an error unless the principal may bring a scanned message from another cluster to an address.
-// That needs the permissions Send and Forward, whatever its user-id: it can report drops, and takes lasting memory in
-// the store.
+// CheckForwarded returns an error unless the principal may forward a scanned message from another cluster to an address.
+// Forwarding needs both the Send and the Forward permission, regardless of the message's user-id, because a forwarded message can
+// report drops, and takes long-lived memory in the store.
 func (p *Permissions) CheckForwarded(address string, s *amqp.Sections) error {
 	if p.Unlimited() {
 		return nil
@@ -213,12 +215,13 @@ func (p *Permissions) CheckForwarded(address string, s *amqp.Sections) error {
 	if err := p.Check(Forward, address); err != nil {
 		return err
 	}
-	// The grants of its routers still apply.
+	// A forwarder may use any user-id, but the grants of the routers in p.via still apply.
 	forwarder := Permissions{User: p.User, anyUser: true, via: p.via}
 	return forwarder.CheckUserID(s)
 }
 
-// CheckMessage is CheckUserID for an encoded message or its head. It checks as many sections as can be decoded.
+// CheckMessage is like CheckUserID, but takes an encoded message, or only the head of the message. It checks as many sections as
+// can be decoded.
 func (p *Permissions) CheckMessage(payload []byte) error {
 	var s amqp.Sections
 	if complete, err := s.ScanHead(payload); err == nil && !complete {

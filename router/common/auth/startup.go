@@ -5,20 +5,21 @@ import (
 	"time"
 )
 
-// A node that has just started may not know a user yet: it has no State, only the one that it has persisted, or one from
-// before the first administrator was created. It would then call a right password wrong. So logins wait for a while.
+// A node that has just started may not know a user yet. The node may have no State, only the stale State that it persisted, or a
+// State from before the first administrator was created. The node would then reject a correct password, so logins wait briefly
+// for a newer State.
 
-// How long after Guard.Start logins wait.
+// These constants limit how long after Guard.Start a login waits for a State.
 const (
-	persistedStateWait = 2 * time.Second  // for the State that replaces a persisted one
-	unknownUsersWait   = 10 * time.Second // while no login of the user could succeed
+	persistedStateWait = 2 * time.Second  // if the node has only a persisted State
+	unknownUsersWait   = 10 * time.Second // if the node cannot check the user's credentials at all
 )
 
-// startupDeadlines are the times at which those waits end.
+// startupDeadlines holds the times at which persistedStateWait and unknownUsersWait end.
 type startupDeadlines struct{ persistedState, unknownUsers time.Time }
 
-// Start tells the Guard that the node begins to serve. Logins then wait briefly for the cluster's users. timeScale
-// divides that time, for tests; zero means 1.
+// Start tells the Guard that the node is beginning to serve. For a short time afterward, logins wait for the cluster's users to
+// arrive. Tests set timeScale to divide that time; zero means 1.
 func (g *Guard) Start(timeScale int) {
 	now := time.Now()
 	scale := time.Duration(max(timeScale, 1))
@@ -43,7 +44,7 @@ func (g *Guard) awaitState(ctx context.Context, user string) (*State, error) {
 	return s, nil
 }
 
-// shouldWaitForState reports whether a login should wait for another State.
+// shouldWaitForState reports whether a login of user should keep waiting for a newer State.
 func (g *Guard) shouldWaitForState(user string) bool {
 	switch deadlines := g.startup.Load(); {
 	case deadlines == nil:
@@ -55,16 +56,16 @@ func (g *Guard) shouldWaitForState(user string) bool {
 	}
 }
 
-// canCheckCredentials reports whether s, which may be nil, can tell that a user's credentials are wrong.
+// canCheckCredentials reports whether s is complete enough to conclude that a user's credentials are wrong. s may be nil.
 func (g *Guard) canCheckCredentials(s *State, user string) bool {
 	switch {
 	case s == nil:
 		return false
 	case g.cfg.FirstAdmin != "" && user == g.cfg.FirstAdmin:
-		// This node is about to create the user.
+		// If s has neither this user nor any administrator, this node is about to create the user.
 		return s.Users[user] != nil || s.HasAdministrator()
 	case g.cfg.Required:
-		// If the cluster is new, another node is about to create the first administrator.
+		// If s is still empty, the cluster is new, and another node is about to create the first administrator.
 		return s.Version > 0 || len(s.Users) > 0
 	}
 	return true

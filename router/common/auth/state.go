@@ -21,38 +21,38 @@ const Anonymous = "anonymous"
 // QueueOwner owns all queues. It is not a user.
 const QueueOwner = model.QueueOwner
 
-// MaxStateBytes bounds an encoded State, which must fit into one packet between nodes. It allows for about 8,000 users
-// with passwords.
+// MaxStateBytes is the maximum size of an encoded State, which must fit into one packet between nodes. The limit allows for about
+// 8,000 users with passwords.
 const MaxStateBytes = 3 << 20
 
 // State holds the cluster's users, roles, router grants and external brokers, by name. A State that a Guard holds is immutable.
 type State struct {
 	// Version increases with every change.
 	Version uint64 `json:"version"`
-	// Key is random, and set by the first change. It tells the versions of two clusters apart, and derives the salts that
-	// unknown users appear to have.
+	// Key is random, and is set by the first change. The key distinguishes the States of different clusters, whose versions are
+	// not comparable. The salts of the decoy verifiers for unknown users are also derived from the key.
 	Key     []byte            `json:"key,omitempty"`
 	Users   map[string]*User  `json:"users"`
 	Roles   map[string]*Role  `json:"roles"` // without the built-in roles
 	Routers map[string]*Grant `json:"routers"`
-	// RevokedCertificates maps the Serial of each revoked client certificate to a description. It is not part of a User,
-	// because a revocation must outlast the user's removal.
+	// RevokedCertificates maps the Serial of each revoked client certificate to a description. Revocations are not part of a
+	// User, because a revocation must remain after the user is removed.
 	RevokedCertificates map[string]string `json:"revokedCertificates,omitempty"`
-	// Brokers are here because they hold credentials, which only members may know. The map may be nil.
+	// Brokers are part of the State because they hold credentials, which only members may know. The map may be nil.
 	Brokers map[string]*model.Broker `json:"brokers,omitempty"`
 	// Issuers sign the tokens that User.Logins accept. The map may be nil.
 	Issuers map[string]*Issuer `json:"issuers,omitempty"`
 }
 
-// User is an account.
+// User holds the roles and credentials of one user.
 type User struct {
-	// ID is random and never changes. It tells the user from an earlier one of the same name. Only the routers that are granted
-	// the user know it, so only they can derive the user's deduplication keys.
+	// ID is random and never changes. The ID distinguishes the user from an earlier user of the same name. A router receives the
+	// ID only if the router is granted the user, so other routers cannot derive the user's deduplication keys.
 	ID       string    `json:"id"`
 	Roles    []string  `json:"roles,omitempty"`
 	Password *Verifier `json:"password,omitempty"` // nil: only a certificate or a token authenticates the user
-	// OldPassword is valid too, until clients have moved to Password. It is nil if Password is. The two share their salt
-	// and iterations, because SCRAM announces those before the client proves a password.
+	// OldPassword remains valid while clients move to Password, and is nil if Password is nil. The two verifiers share the salt
+	// and the iteration count, because SCRAM announces both before the client proves a password.
 	OldPassword *Verifier `json:"oldPassword,omitempty"`
 	Tokens      []Token   `json:"tokens,omitempty"`
 	Logins      []Binding `json:"logins,omitempty"`
@@ -61,23 +61,25 @@ type User struct {
 // NewUser returns a user with neither roles nor credentials.
 func NewUser() *User { return &User{ID: rand.Text()[:16]} }
 
-// Role holds the address patterns (see model.Match) of each Action. In them, UserVariable stands for the user's name.
+// Role holds the address patterns (see model.Match) on which each Action is permitted. In the patterns, UserVariable stands for
+// the user's name.
 type Role struct {
 	Send        []string `json:"send,omitempty"`
 	Receive     []string `json:"receive,omitempty"`
 	Create      []string `json:"create,omitempty"`
 	CreateQueue []string `json:"createQueue,omitempty"`
-	// Forward lets a forwarding rule bring messages, with their user-ids and gaps. It also needs Send.
+	// Forward lets a forwarding rule bring in messages from another cluster, with their user-ids and gaps. The rule also needs
+	// Send.
 	Forward []string `json:"forward,omitempty"`
 }
 
 // UserVariable stands for the user's name in the patterns of a Role.
 const UserVariable = model.UserVariable
 
-// Level is a degree of access to the admin API. Each includes those before it.
+// Level is a degree of access to the admin API. Each level includes the lower levels.
 type Level uint8
 
-// The levels from Monitor on are also the built-in roles. The zero Level is invalid, so that an API route cannot omit its
+// Monitor, Operator and Administrator are also built-in roles. The zero Level is invalid, so that an API route cannot omit its
 // level by accident.
 const (
 	LoggedIn      Level = iota + 1 // any user
@@ -94,7 +96,7 @@ func (l Level) String() string {
 // BackupRole is the built-in role that may create backups. It is not a Level, because it includes no other role.
 const BackupRole = "backup"
 
-// BuiltInRole returns the level of a built-in role, or false if name is not one.
+// BuiltInRole returns the level of a built-in role, or false if name is not a built-in role.
 func BuiltInRole(name string) (Level, bool) {
 	if name == BackupRole {
 		return LoggedIn, true
@@ -109,7 +111,8 @@ func BuiltInRole(name string) (Level, bool) {
 
 // Grant limits a router or edge that is not a cluster member. A nil *Grant allows everything.
 type Grant struct {
-	// Interior admits an interior router, which takes part in routing and talks to the shards. Otherwise it admits an edge.
+	// Interior admits the router as an interior router, which takes part in routing and talks to the shards. If Interior is
+	// false, the grant admits the router as an edge.
 	Interior  bool     `json:"interior,omitempty"`
 	Users     []string `json:"users,omitempty"`     // names; a final * matches any suffix
 	Addresses []string `json:"addresses,omitempty"` // patterns; see model.Match
@@ -120,8 +123,9 @@ func (g *Grant) AllowsUser(user string) bool {
 	return g == nil || (!strings.HasPrefix(user, "$") && slices.ContainsFunc(g.Users, func(p string) bool { return matchName(p, user) }))
 }
 
-// Payer returns the user to charge for what the router requests in the name of user. A router can neither use up the caps
-// of a user that it is not granted, nor avoid all caps: Anonymous is charged instead.
+// Payer returns the user to charge for a request that the router makes in the name of user. If user is empty or the grant does
+// not allow user, Anonymous is charged instead. A router can therefore neither use up the caps of a user outside the grant, nor
+// avoid all caps.
 func (g *Grant) Payer(user string) string {
 	if user == "" || !g.AllowsUser(user) {
 		return Anonymous
@@ -129,8 +133,8 @@ func (g *Grant) Payer(user string) string {
 	return user
 }
 
-// NarrowingLoss describes what clients lose if next replaces g, the grant called name. It is empty if next allows all that g does.
-// Neither may be nil.
+// NarrowingLoss describes what clients lose if next replaces g, the grant called name. The result is empty if next allows
+// everything that g allows. Neither grant may be nil.
 func (g *Grant) NarrowingLoss(name string, next *Grant) string {
 	losesUser := slices.ContainsFunc(g.Users, func(user string) bool { return !next.AllowsUser(user) })
 	losesAddress := slices.ContainsFunc(g.Addresses, func(pattern string) bool { return !next.AllowsAddress(pattern) })
@@ -187,13 +191,14 @@ func hasNil[T any](m map[string]*T) bool {
 func (s *State) Encode() []byte {
 	b, err := json.Marshal(s)
 	if err != nil {
-		panic("auth: encode the state: " + err.Error()) // unreachable: every time in it is in range
+		panic("auth: encode the state: " + err.Error()) // unreachable: every time.Time in a State is in range
 	}
 	return b
 }
 
-// Restrict returns the part of s that a router which is not a member may know: its own users and their roles. An edge does
-// not get the grants of other routers either, because it checks none.
+// Restrict returns the part of s that a non-member router may know: the users that the router's grant allows, and the roles of
+// those users. Brokers and the issuers' console clients are omitted. An edge also gets only its own grant, because an edge never
+// checks other routers.
 func (s *State) Restrict(router string) *State {
 	part, g := *s, cmp.Or(s.GrantOf(router), &Grant{})
 	part.Users, part.Roles, part.Brokers = map[string]*User{}, map[string]*Role{}, nil
@@ -228,8 +233,8 @@ func (s *State) GrantOf(router string) *Grant {
 	return nil
 }
 
-// HasAdministrator reports whether some user has the role administrator and a password. Tokens expire, and
-// certificates do not work for the admin API.
+// HasAdministrator reports whether some user has both the administrator role and a password. Other credentials do not count,
+// because tokens expire, and certificates do not work for the admin API.
 func (s *State) HasAdministrator() bool {
 	for _, u := range s.Users {
 		if u.Password != nil && slices.Contains(u.Roles, Administrator.String()) {
@@ -253,8 +258,8 @@ func (s *State) FindToken(id string) (user string, t *Token) {
 
 const maxNameBytes = 128
 
-// CheckUserName returns an error unless name can be a user's. The excluded characters have a meaning in address patterns
-// or in HTTP basic authentication.
+// CheckUserName returns an error unless name is a valid user name. The excluded characters have a meaning in address patterns or
+// in HTTP basic authentication.
 func CheckUserName(name string) error {
 	switch {
 	case name == Anonymous:

@@ -2,8 +2,8 @@ package auth
 
 import "hash/fnv"
 
-// UserHash stands for a user's name where there is no room for it, as in the delivery tag of an edge's publish. It is for
-// charging the user, and proves nothing.
+// UserHash stands for a user's name where the name does not fit, as in the delivery tag of an edge's publish. The hash only
+// determines which user is charged, and does not authenticate the user.
 type UserHash uint64
 
 // HashUser returns the hash of a user's name.
@@ -13,13 +13,13 @@ func HashUser(name string) UserHash {
 	return UserHash(h.Sum64())
 }
 
-// userHashes holds the names of the users in one State. It is immutable.
+// userHashes maps the hash of each user in one State to the user's name. It is immutable.
 type userHashes struct {
 	state *State
 	names map[UserHash]string
 }
 
-// Payer is Grant.Payer for a hash that a router has sent.
+// Payer is like Grant.Payer, but takes the UserHash that a router has sent instead of a name.
 func (g *Guard) Payer(router string, user UserHash) string {
 	hashes := g.hashes.Load()
 	if state := g.current(); hashes == nil || hashes.state != state {

@@ -17,8 +17,8 @@ import (
 	"github.com/xdg-go/scram"
 )
 
-// Verifier is what the cluster stores instead of a password: the salted keys of SCRAM-SHA-256 and SCRAM-SHA-512
-// (RFC 5802, section 3). It is immutable. Its text form is
+// Verifier is what the cluster stores instead of a password: the salted keys of SCRAM-SHA-256 and SCRAM-SHA-512 (RFC 5802,
+// section 3). A Verifier is immutable. The text form is
 //
 //	SCRAM$<iterations>$<base64 of the salt, the two SHA-256 keys and the two SHA-512 keys>
 type Verifier struct {
@@ -31,14 +31,15 @@ const (
 	VerifierPrefix = "SCRAM$"
 
 	saltSize = 16
-	// iterations is the minimum of RFC 7677. Every PLAIN login and every API request with a password repeats them.
+	// iterations is the minimum that RFC 7677 allows, because the node computes all iterations for every PLAIN login and for
+	// every API request with a password.
 	iterations = 4096
 
 	minPasswordLength = 8
 	maxPasswordBytes  = 1024
 )
 
-// CheckPassword returns an error unless password can be a user's. The error never contains the password.
+// CheckPassword returns an error unless password is acceptable as a user's password. The error never contains the password.
 func CheckPassword(password string) error {
 	if utf8.RuneCountInString(password) < minPasswordLength || len(password) > maxPasswordBytes {
 		return fmt.Errorf("a password must have at least %d characters and at most %d bytes", minPasswordLength, maxPasswordBytes)
@@ -54,10 +55,11 @@ func CheckPassword(password string) error {
 
 var errPasswordCharacter = errors.New("the password contains a character that SASL does not allow, such as a control character")
 
-// NewVerifier returns a verifier of password with a random salt. Its errors are those of CheckPassword.
+// NewVerifier returns a verifier of password with a random salt. It returns the same errors as CheckPassword.
 func NewVerifier(password string) (*Verifier, error) { return NewVerifierWithSaltOf(nil, password) }
 
-// NewVerifierWithSaltOf is like NewVerifier, but takes the salt and iterations of the user's other verifier, unless that is nil.
+// NewVerifierWithSaltOf is like NewVerifier, but reuses the salt and the iteration count of other, the user's existing verifier.
+// If other is nil, the salt is random.
 func NewVerifierWithSaltOf(other *Verifier, password string) (*Verifier, error) {
 	if err := CheckPassword(password); err != nil {
 		return nil, err
@@ -65,7 +67,7 @@ func NewVerifierWithSaltOf(other *Verifier, password string) (*Verifier, error) 
 	v := &Verifier{iterations: iterations}
 	rand.Read(v.data[:saltSize])
 	if other != nil {
-		*v = *other // its keys are overwritten below
+		*v = *other // the copied keys are overwritten below
 	}
 	keys := v.data[saltSize:saltSize]
 	for _, hash := range []scram.HashGeneratorFcn{scram.SHA256, scram.SHA512} {
@@ -86,7 +88,8 @@ func (v *Verifier) derive(hash scram.HashGeneratorFcn, password string) (scram.S
 	return client.GetStoredCredentialsWithError(scram.KeyFactors{Salt: string(v.data[:saltSize]), Iters: v.iterations})
 }
 
-// decoyVerifier returns a verifier that matches no password. Its salt is the same at every node, like that of a real user.
+// decoyVerifier returns a verifier that matches no password. The salt is derived from State.Key and the user name, so that every
+// node announces the same salt, as for a real user.
 func decoyVerifier(key []byte, user string) *Verifier {
 	v := &Verifier{iterations: iterations}
 	rand.Read(v.data[:])
@@ -95,8 +98,8 @@ func decoyVerifier(key []byte, user string) *Verifier {
 	return v
 }
 
-// Keys returns the values for a SCRAM exchange. mechanism is "SCRAM-SHA-256" or "SCRAM-SHA-512". The caller must not
-// modify them.
+// Keys returns the values for a SCRAM exchange. mechanism is "SCRAM-SHA-256" or "SCRAM-SHA-512". The caller must not modify the
+// returned slices.
 func (v *Verifier) Keys(mechanism string) (salt []byte, iterations int, storedKey, serverKey []byte) {
 	keys := v.data[saltSize : saltSize+2*32]
 	if mechanism == "SCRAM-SHA-512" {
@@ -105,7 +108,8 @@ func (v *Verifier) Keys(mechanism string) (salt []byte, iterations int, storedKe
 	return v.data[:saltSize], v.iterations, keys[:len(keys)/2], keys[len(keys)/2:]
 }
 
-// findVerifier returns the verifier that matches a password, or nil. The verifiers share their salt, so one hash serves all.
+// findVerifier returns the verifier that matches a password, or nil. The verifiers must have the same salt, because the password
+// is hashed only once.
 func findVerifier(verifiers []*Verifier, password string) *Verifier {
 	if len(verifiers) == 0 || len(password) > maxPasswordBytes {
 		return nil
@@ -123,7 +127,7 @@ func findVerifier(verifiers []*Verifier, password string) *Verifier {
 	return nil
 }
 
-// String returns the text form. It allows offline guessing of the password, so it must not be logged.
+// String returns the text form. The text allows offline guessing of the password, and must not be logged.
 func (v *Verifier) String() string {
 	return VerifierPrefix + strconv.Itoa(v.iterations) + "$" + base64.RawStdEncoding.EncodeToString(v.data[:])
 }
@@ -145,19 +149,20 @@ func (v *Verifier) UnmarshalText(text []byte) error {
 	return nil
 }
 
-// Token is what the cluster stores of an API token. The token itself is "pht_<ID>_<130 random bits>", so an unsalted
-// hash suffices.
+// Token is the record that the cluster stores for an API token. The token itself is "pht_<ID>_<130 random bits>", which is too
+// long to guess, so an unsalted hash suffices.
 type Token struct {
 	ID          string    `json:"id"`
 	Hash        []byte    `json:"hash"` // SHA-256 of the token
 	Description string    `json:"description,omitempty"`
 	Created     time.Time `json:"created"`
-	Expires     time.Time `json:"expires,omitzero"` // zero: never
+	Expires     time.Time `json:"expires,omitzero"` // zero if the token never expires
 }
 
 const tokenPrefix = "pht_"
 
-// NewToken returns a new token's record, without its times and description, and the token.
+// NewToken generates an API token. It returns the record to store, with the times and the description unset, and the secret token
+// itself.
 func NewToken() (t Token, secret string) {
 	t.ID = strings.ToLower(rand.Text()[:12])
 	secret = tokenPrefix + t.ID + "_" + strings.ToLower(rand.Text())
@@ -174,10 +179,11 @@ func tokenID(secret string) string {
 
 var tokenPattern = regexp.MustCompile(tokenPrefix + `([a-z2-7]+)_[a-z2-7]+`)
 
-// jwtPattern also matches a JWT that has been cut short.
+// jwtPattern matches a JWT, even if the JWT has been truncated.
 var jwtPattern = regexp.MustCompile(`(eyJ|eyA|ewo)[\w-]{16,}[\w.-]*`)
 
-// RedactToken replaces each API token in text with its ID, and removes JWTs. It is for input that may hold a token by mistake.
+// RedactToken replaces each API token in text with the token's ID, and removes JWTs. Use it on input that may contain a token by
+// mistake.
 func RedactToken(text string) string {
 	text = jwtPattern.ReplaceAllString(text, "${1}...")
 	return tokenPattern.ReplaceAllString(text, tokenPrefix+"${1}_...")

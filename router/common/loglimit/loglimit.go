@@ -1,11 +1,16 @@
 // Package loglimit keeps clients from flooding a log (guarantee G15).
 //
-// A [Handler] sits in front of the log's format, so code that logs needs no limit of its own. It shortens long values,
-// and passes a line only within two allowances: one for its message, and a smaller one for its message and user. So one
-// user cannot hide the lines about another, and one message cannot hide a different one. The handler reports how many
-// lines it has left out, and about which users.
+// A [Handler] wraps the slog.Handler that formats the log, so code that logs needs no rate limiting of its own. The Handler
+// shortens long values, and writes a line only if two rate limits allow it:
 //
-// This relies on constant messages: what a client controls belongs in attributes.
+//   - Each log message has a burst of 300 lines, and then 3 lines per second.
+//   - Each combination of message and user has a burst of 100 lines, and then 1 line per second.
+//
+// So one user cannot crowd out the lines about another user, and one message cannot crowd out a different message. The Handler
+// reports how many lines it has dropped, and which users those lines named. For example, if alice causes 1,000 "access denied"
+// lines at once, 100 are written, and a report 5 s later counts the other 900. A denial for bob is still logged.
+//
+// This relies on constant log messages: put any text that a client controls in attributes.
 package loglimit
 
 import (
@@ -27,7 +32,8 @@ const (
 	messageBurst     = 300
 	messagePerSecond = 3
 
-	// Messages beyond maxMessages share the allowance of otherMessages. Libraries format values into their messages.
+	// At most maxMessages distinct messages are tracked, because libraries format values into their messages. Further messages
+	// share the allowance of otherMessages.
 	maxMessages   = 1024
 	otherMessages = "(other messages)"
 
@@ -38,23 +44,24 @@ const (
 
 type keepKey struct{}
 
-// Keep returns the context for a line that must be neither left out nor shortened, as in log.InfoContext(Keep(), ...).
-// The caller must ensure that an ordinary client cannot cause such lines at will.
+// Keep returns the context for a line that must be neither dropped nor shortened, as in log.InfoContext(Keep(), ...). The caller
+// must ensure that an ordinary client cannot cause such lines at will.
 func Keep() context.Context { return context.WithValue(context.Background(), keepKey{}, true) }
 
-// Handler is a slog.Handler that limits what reaches another. Handlers that derive from it share its allowances.
+// Handler is a slog.Handler that rate limits and shortens the lines that reach another handler. The handlers that WithAttrs and
+// WithGroup return share the rate limits of the original Handler.
 type Handler struct {
 	next    slog.Handler
-	user    string // from WithAttrs
+	user    string // the user named in WithAttrs, if any
 	repeats *repeats
 }
 
-// New returns a handler in front of next.
+// New returns a Handler that writes to next.
 func New(next slog.Handler) *Handler {
 	return &Handler{next: next, repeats: &repeats{out: next, messages: map[string]*allowance{}}}
 }
 
-// Flush reports the lines that were left out since the last report. Call it before closing the log.
+// Flush reports the lines that were dropped since the last report. Call Flush before closing the log.
 func (h *Handler) Flush() { h.repeats.report() }
 
 // Enabled implements slog.Handler.
@@ -126,7 +133,7 @@ func shortenAttr(a slog.Attr) slog.Attr {
 	return a
 }
 
-// shorten cuts the middle out of a long text, because an error ends with its cause and remedy.
+// shorten cuts the middle out of a long text. The end is kept because an error ends with its cause and remedy.
 func shorten(text string) string {
 	if len(text) <= maxValueBytes {
 		return text
@@ -136,21 +143,22 @@ func shorten(text string) string {
 	return strings.ToValidUTF8(fmt.Sprintf("%s...(%d bytes left out)...%s", head, len(text)-maxValueBytes, tail), "")
 }
 
-// repeats counts the lines of each message.
+// repeats holds the rate limits of all messages, and reports the dropped lines.
 type repeats struct {
 	out slog.Handler // receives the reports
 
 	mu       sync.Mutex
 	messages map[string]*allowance
-	timer    *time.Timer // runs report; nil if no line has been left out since the last one
+	timer    *time.Timer // runs report; nil if no line has been dropped since the last report
 }
 
-// allowance is the state of one message.
+// allowance holds the rate limiters and the dropped-line count of one log message.
 type allowance struct {
-	all          *rate.Limiter
-	users        map[string]*rate.Limiter // only a line that passes adds one, so all bounds their number
+	all *rate.Limiter
+	// An entry is added only for a line that is written, so the limiter all bounds the size of this map.
+	users        map[string]*rate.Limiter
 	leftOut      int
-	leftOutUsers []string // whom those lines named, up to maxReportedUsers
+	leftOutUsers []string // the users that the dropped lines named, up to maxReportedUsers
 }
 
 func (r *repeats) allow(message, user string) bool {
@@ -192,7 +200,8 @@ func (a *allowance) take(user string, now time.Time) bool {
 	return own.AllowN(now, 1) && a.all.AllowN(now, 1)
 }
 
-// leaveOut counts a line for the next report. That names the user, who could otherwise hide an action behind many others.
+// leaveOut counts a dropped line for the next report. The report names the user, who could otherwise hide an action by flooding
+// the log with similar actions.
 func (a *allowance) leaveOut(user string) {
 	a.leftOut++
 	isNew := user != "" && !slices.Contains(a.leftOutUsers, user)
@@ -201,7 +210,7 @@ func (a *allowance) leaveOut(user string) {
 	}
 }
 
-// refilled reports whether a limiter is equivalent to a new one.
+// refilled reports whether a limiter is full, and so is equivalent to a new limiter.
 func refilled(l *rate.Limiter, now time.Time) bool { return l.TokensAt(now) >= float64(l.Burst()) }
 
 func (r *repeats) report() {
@@ -225,6 +234,6 @@ func (r *repeats) report() {
 	}
 	r.mu.Unlock()
 	for _, report := range reports {
-		_ = r.out.Handle(Keep(), report) // a failing log has no place for its error
+		_ = r.out.Handle(Keep(), report) // there is nowhere to report a failure of the log itself
 	}
 }

@@ -1,14 +1,16 @@
-// Package memory divides the setting `memory` into the budgets of a node (G7). No other package takes a fraction of it.
+// Package memory divides a node's `memory` setting into budgets (G7). No other package derives a fraction of the setting.
 //
-// The budgets of an edge, or of a router without replicas, add up to at most the setting. Those of a member add up to 1.45
-// times a setting of 1 GiB. That is deliberate. The program, Messages, Connections, Subscriptions and Dispatch alone take 1,000
-// of its 1,024 MiB. So a sum that fits would cut the capacity of every member by a third, for the sake of the rare one
-// that fills all of its budgets at once. test/e2e/isolation checks that a member stays within the setting under attack.
+// The budgets of an edge, or of a router without replicas, add up to at most the setting. The budgets of a member are
+// deliberately overcommitted: with a setting of 1 GiB, the sum is 1.45 GiB. Program, Messages, Connections, Subscriptions and
+// Dispatch alone take 1,000 of the 1,024 MiB. Making the sum fit would cut the capacity of every member by a third, for the sake
+// of the rare member that fills all budgets at once. test/e2e/isolation checks that a member stays within the setting under
+// attack.
 //
-// One pool for everything was rejected. Consumers free the memory that publishers wait for, so they need their own. And
-// a node must hold the subscriptions and addresses that other nodes have admitted, however full it is.
+// A single pool for everything was rejected, for two reasons. Consumers free the memory that publishers wait for, so consumers
+// need memory that publishers cannot take. And even a full node must hold the subscriptions and addresses that other nodes have
+// admitted.
 //
-// A test generates deploy/docs/reference/memory.md from this table, with the sums.
+// A test generates deploy/docs/reference/memory.md, including the sums, from [Budgets] and [Divide].
 package memory
 
 const (
@@ -16,10 +18,10 @@ const (
 	program = 80 * mib
 )
 
-// Standard is the default of the setting on a small machine. The documented defaults of other bounds apply to it.
+// Standard is the default of the `memory` setting on a small machine. The documented defaults of other bounds assume this value.
 const Standard = 1 << 30
 
-// Budgets are the bounds of one node in bytes, each for all shards together.
+// Budgets holds the memory bounds of one node in bytes. Each budget covers all shards together.
 //
 // The tag `from` names the smallest kind of node that has the budget: edge, router or member.
 type Budgets struct {
@@ -46,10 +48,12 @@ type Budgets struct {
 	Blocks        int64 `from:"member" doc:"a cache of the embedded database's files"`
 }
 
-// Divide returns the budgets of a node with total bytes of memory, which must be at least 192 MiB. A node may come to lead
-// every shard of its cluster. The upper limits are the sizes beyond which more memory does not help.
+// Divide returns the budgets of a node with total bytes of memory, which must be at least 192 MiB. The budgets allow for the node
+// to lead all shardCount shards of the cluster. Where a budget has an upper limit, the limit is the size beyond which more memory
+// does not help.
 func Divide(total int64, shardCount int) Budgets {
-	// scale takes a budget's MiB on nodes with 256 MiB and with 1 GiB, and continues that line to total.
+	// scale returns a budget in bytes, given the budget's size in MiB on a node with 256 MiB and on a node with 1 GiB. Other
+	// totals are interpolated or extrapolated linearly. For example, scale(66, 354) is 162 MiB on a node with 512 MiB.
 	scale := func(small, standard float64) int64 {
 		return int64(small*mib + (standard-small)*float64(total-256*mib)/(1024-256))
 	}
@@ -57,9 +61,9 @@ func Divide(total int64, shardCount int) Budgets {
 	b := Budgets{
 		Program:     program,
 		Messages:    scale(66, 354),
-		Connections: max(scale(41, 346), 30*mib), // 1 GiB fits the default number of connections, or of links
+		Connections: max(scale(41, 346), 30*mib), // With 1 GiB, this fits the default maximum of connections, or of links.
 		Buffers:     scale(10, 48),
-		Addresses:   max(scale(22, 96), 16*mib), // 1 GiB fits an address for each link of three nodes
+		Addresses:   max(scale(22, 96), 16*mib), // With 1 GiB, this fits an address for each link of three nodes.
 
 		Deliveries: scale(6, 42),
 		Windows:    min(scale(5.5, 29), shards*8*mib),
@@ -68,46 +72,52 @@ func Divide(total int64, shardCount int) Budgets {
 
 		Subscriptions: scale(26, 102),
 		Dispatch:      scale(22, 118),
-		Publishes:     scale(55, 85), // 48 MiB of it are for transactions that were sent before a leader throttled them
+		Publishes:     scale(55, 85), // This includes 48 MiB for transactions that were sent before a leader throttled their publishers.
 		Deduplication: scale(3, 15),
-		Sites:         min(scale(11, 59), shards*32*mib), // one command may have to delete a shard's whole part
-		Recent:        min(scale(5.5, 29), shards*16*mib),
-		Reads:         min(scale(5.5, 29), shards*16*mib),
-		// Meta has a log too. A follower with room for fewer than three commands reads them back from disk to apply them.
+		// Limited per shard, because a single command may have to delete all of a shard's records.
+		Sites:  min(scale(11, 59), shards*32*mib),
+		Recent: min(scale(5.5, 29), shards*16*mib),
+		Reads:  min(scale(5.5, 29), shards*16*mib),
+		// The meta group has a log too. If a follower's cache holds fewer than three commands, the follower has to read commands
+		// back from disk to apply them.
 		Log:       (shards + 1) * clamp(scale(1, 4), 1*mib, 4*mib),
-		Memtables: 16 * mib, // larger ones take memory, and store no faster
+		Memtables: 16 * mib, // larger memtables use more memory without making writes faster
 		Blocks:    clamp(scale(1, 4), 2*mib, 16*mib),
 	}
-	// Large nodes serve fleets, whose subscriptions are many and mostly idle. With this, one user can have 50,000 in 4 GiB.
+	// Large nodes serve fleets of devices, which have many mostly idle subscriptions, so shift memory from Dispatch to
+	// Subscriptions. One user can then have 50,000 subscriptions on a node with 4 GiB.
 	forFleets := max(total-Standard, 0) / 32
 	b.Subscriptions += forFleets
 	b.Dispatch -= forFleets
-	// A user whose credit is withdrawn may still get a window and one message from each shard. That must leave room for
-	// the others.
+	// After a user's credit is withdrawn, the user may still get a full delivery window and one more message from each shard.
+	// Deliveries must hold that much, and still leave room for the other users.
 	inTransit := b.Windows + shards*mib
 	b.Deliveries = max(b.Deliveries, min(inTransit*3/2, scale(22, 118)))
 	return b
 }
 
-// HeapLimit returns the runtime's soft memory limit. The rest of total is for the program's resident text, about 40 MiB,
-// and a margin by which the collector may miss its limit.
+// HeapLimit returns the Go runtime's soft memory limit for a node with total bytes of memory. The rest of total is for the
+// program's resident code, about 40 MiB, and for a margin by which the garbage collector may overshoot the limit.
 func HeapLimit(total int64) int64 { return total - max(total/8, 56*mib) }
 
-// Garbage returns the most garbage that a node with a small live heap accumulates between two collections. It is not a
-// budget, because it gives way at HeapLimit.
+// Garbage returns the most garbage, in bytes, that a node with a small live heap accumulates between two collections. Garbage is
+// not a budget, because the runtime collects earlier when the heap approaches HeapLimit.
 //
-// More has not been faster: it saves collections, but payloads are then copied into memory that is new or has left the
-// CPU's caches. A node with a larger live heap, such as one that serves a fleet, may have as much garbage as that.
+// Allowing more garbage has not proved faster. There are fewer collections, but payloads are then copied into memory that is new
+// or is no longer in the CPU's caches. A node with a larger live heap, such as a node that serves a fleet, may accumulate as much
+// garbage as the size of the live heap.
 func Garbage(total int64) int64 {
 	const useful = 32 * mib
 	affordable := (total - program) / 8
 	return min(useful, affordable)
 }
 
-// MaxClients returns the default bounds on client connections and on links: 10,000 and 50,000 for each GiB of total.
+// MaxClients returns the default bounds on client connections and on links. With a total of 1 GiB or more, the bounds are 10,000
+// connections and 50,000 links for each GiB.
 //
-// On a small node, they are what fits beside the program. An idle connection takes a fifth of its part, or more with TLS.
-// A link to a queue or a durable subscription takes a third of its part.
+// A smaller node gets as many as fit in the memory that the program leaves, at 96 KiB per connection and 18 KiB per link, but no
+// more than a node with 1 GiB. For example, 256 MiB allows 1,877 connections and 10,012 links. An idle connection uses a fifth of
+// the 96 KiB, or more with TLS. A link to a queue or a durable subscription uses a third of the 18 KiB.
 func MaxClients(total int64) (connections, links int) {
 	bound := func(perGiB, bytesEach int64) int {
 		return int(min(max(total, Standard)/mib*perGiB/1024, (total-program)/bytesEach))

@@ -14,21 +14,24 @@ import (
 	"strings"
 )
 
-// Broker is an external AMQP 1.0 broker. It contains secrets, so only cluster members may have it.
+// Broker describes an external AMQP 1.0 broker. A Broker contains secrets, so it must never be sent to a node outside the
+// cluster.
 type Broker struct {
-	// ID is random and never changes. It marks the messages that have crossed a bridge to this broker.
+	// ID is random and never changes. Bridges use the ID to mark the messages that have crossed a bridge to this broker.
 	ID string `json:"id"`
-	// Site is this cluster's name at a hub. A cluster that is installed again under that name continues its backlogs.
+	// Site is this cluster's name at a hub. A cluster that is reinstalled under the same name resumes the same backlogs at the
+	// hub.
 	Site string `json:"site,omitempty"`
-	// URLs are the amqp:// or amqps:// URLs of the broker's nodes. A bridge uses one at a time.
+	// URLs are the amqp:// or amqps:// URLs of the broker's nodes. A bridge connects to one URL at a time.
 	URLs []string `json:"urls"`
 	// Hostname is sent in the open frame (AMQP 2.7.1). The default is the URL's host.
 	Hostname string `json:"hostname,omitempty"`
-	// User and Password are for SASL SCRAM or PLAIN. Without them the mechanism is EXTERNAL if there is a Certificate, and
-	// otherwise ANONYMOUS.
+	// User and Password are the credentials for SASL SCRAM or PLAIN. If both are empty, the SASL mechanism is EXTERNAL when
+	// Certificate is set, and ANONYMOUS otherwise.
 	User     string `json:"user,omitempty"`
 	Password string `json:"password,omitempty"`
-	// CA, Certificate and Key are in PEM format. Without CA, the system's roots verify the broker.
+	// CA, Certificate and Key are in PEM format. If CA is empty, the broker's certificate is verified against the system's root
+	// CAs.
 	CA          string `json:"ca,omitempty"`
 	Certificate string `json:"certificate,omitempty"`
 	Key         string `json:"key,omitempty"`
@@ -43,7 +46,7 @@ func checkBrokerName(name string) error {
 	return nil
 }
 
-// Check validates a broker and its name. Its errors contain no secrets.
+// Check validates the broker and the given name. The returned error never contains a secret.
 func (b *Broker) Check(name string) error {
 	if err := checkBrokerName(name); err != nil {
 		return err
@@ -70,7 +73,8 @@ func (b *Broker) Check(name string) error {
 	return err
 }
 
-// ParseBrokerURL returns the host:port of a broker's URL, and whether it uses TLS.
+// ParseBrokerURL returns the host:port of a broker's URL, and whether the URL uses TLS. The default port is 5672 for amqp:// and
+// 5671 for amqps://.
 func ParseBrokerURL(s string) (address string, secure bool, err error) {
 	if strings.Contains(s, "@") {
 		return "", false, errors.New("a URL must not contain credentials; set the user and the password separately")
@@ -93,7 +97,7 @@ func ParseBrokerURL(s string) (address string, secure bool, err error) {
 	return net.JoinHostPort(u.Hostname(), port), secure, nil
 }
 
-// TLS returns a new configuration for amqps:// URLs, without a ServerName.
+// TLS returns a new TLS configuration for the broker's amqps:// URLs. ServerName is left unset.
 func (b *Broker) TLS() (*tls.Config, error) {
 	c := &tls.Config{MinVersion: tls.VersionTLS12}
 	if b.CA != "" {
@@ -114,17 +118,18 @@ func (b *Broker) TLS() (*tls.Config, error) {
 	return c, nil
 }
 
-// BridgeUser is the user of the messages that a rule takes from a broker, and of the rule's connection to its router unless
-// it acts as the owner of a subscription. No user name begins with $.
+// BridgeUser is the user who publishes the messages that a broker rule takes from a broker. The rule also connects to the local
+// router as BridgeUser, unless the rule acts as the owner of a subscription. The name cannot collide, because no user name begins
+// with $.
 const BridgeUser = "$bridge"
 
-// BrokerMode says which way a BrokerRule moves messages.
+// BrokerMode is the direction in which a BrokerRule moves messages.
 type BrokerMode string
 
 const (
 	BrokerOut      BrokerMode = "out"      // from the address to the broker
 	BrokerIn       BrokerMode = "in"       // from the broker to the address
-	BrokerWaypoint BrokerMode = "waypoint" // from the address's publishers through the broker to its consumers
+	BrokerWaypoint BrokerMode = "waypoint" // from the address's publishers, through the broker, to the address's consumers
 )
 
 // Bounds and defaults of broker rules.
@@ -135,7 +140,7 @@ const (
 	MaxBrokerPrefetch      = 10_000
 )
 
-// BrokerRule connects an address with one at a Broker. Routers get it as part of the Policy.
+// BrokerRule connects a Posthouse address to an address at a Broker. Routers receive the broker rules as part of the Policy.
 type BrokerRule struct {
 	Name             string     `json:"name" required:"true" doc:"The rule's name."`
 	Broker           string     `json:"broker" required:"true" doc:"The broker's name."`
@@ -164,7 +169,8 @@ type BrokerRule struct {
 // Stored reports whether a queue or a durable subscription feeds the rule.
 func (r *BrokerRule) Stored() bool { return r.Queue || r.Subscription != "" }
 
-// IsFedBy reports whether the rule sends the messages of a queue or a subscription to its broker.
+// IsFedBy reports whether the rule sends the messages of the named subscription to the broker. For a queue, owner is QueueOwner
+// and name is the queue's address.
 func (r *BrokerRule) IsFedBy(owner, name string) bool {
 	if owner == QueueOwner {
 		return r.Queue && r.Address == name
@@ -172,7 +178,7 @@ func (r *BrokerRule) IsFedBy(owner, name string) bool {
 	return r.Subscription == name && r.Owner == owner
 }
 
-// Fills reports whether the rule brings messages from its broker to the subscriptions of an address or a pattern.
+// Fills reports whether the rule brings messages from the broker to the subscriptions on address, which may be a pattern.
 func (r *BrokerRule) Fills(address string) bool {
 	if r.Forward {
 		return r.Mode == BrokerIn && Overlap(address, r.Address)
@@ -180,11 +186,11 @@ func (r *BrokerRule) Fills(address string) bool {
 	return r.Mode == BrokerIn && Subscribes(address, r.Address)
 }
 
-// Direct reports whether the publishers of the rule's address wait for the broker's outcome. Such a rule makes its address
-// balanced, unless the policy makes it closest.
+// Direct reports whether messages go to the broker without being stored, so that publishers wait for the broker's outcome. The
+// address of a direct rule is balanced, unless the policy makes the address closest.
 func (r *BrokerRule) Direct() bool { return r.Mode != BrokerIn && !r.Stored() }
 
-// Check validates the rule on its own. Its defaults must have been filled in.
+// Check validates the rule without regard to other rules. The caller must have filled in the defaults; see SetDefaults.
 func (r *BrokerRule) Check() error {
 	switch {
 	case !slices.Contains([]BrokerMode{BrokerOut, BrokerIn, BrokerWaypoint}, r.Mode):
@@ -215,7 +221,7 @@ func (r *BrokerRule) Check() error {
 	return cmp.Or(checkBrokerName(r.Name), r.checkForward())
 }
 
-// conflict returns an error if the rule cannot be in force together with an earlier one.
+// conflict returns an error if r and an earlier rule cannot both be in force.
 func (r *BrokerRule) conflict(earlier *BrokerRule) error {
 	sameEnds := r.Address == earlier.Address && r.Broker == earlier.Broker && r.BrokerAddress == earlier.BrokerAddress
 	switch {
@@ -224,12 +230,13 @@ func (r *BrokerRule) conflict(earlier *BrokerRule) error {
 	case r.Subscription != "" && r.Subscription == earlier.Subscription && r.Owner == earlier.Owner && !r.Shared:
 		return fmt.Errorf("subscription %q already feeds the rule %q; only a shared subscription can feed several", r.Subscription, earlier.Name)
 	case r.Subscription != "" && r.Subscription == earlier.Subscription && (r.Forward || earlier.Forward):
-		// Origin.Returns has no owners, so a message could be kept out of the wrong backlog.
+		// Origin.ReverseBacklogs names subscriptions without their owners. If two subscriptions had the same name, a message
+		// could be kept out of the wrong backlog.
 		return fmt.Errorf("subscription: another one named %q feeds the rule %q; choose a different name", r.Subscription, earlier.Name)
 	case r.Forward && earlier.Forward:
 		return r.forwardConflict(earlier)
 	case r.Subscription != "" || earlier.Subscription != "":
-		return nil // a bridge never sends a topic's message back where it came from
+		return nil // No loop can form, because a bridge never sends a topic's message back to its source.
 	case sameEnds && r.Mode == earlier.Mode:
 		return fmt.Errorf("the rule %q already does the same", earlier.Name)
 	case sameEnds:
@@ -287,30 +294,32 @@ func (p *Policy) applyBrokerRules() {
 	}
 }
 
-// Brokered returns the mode of an address's direct broker rules, or "" if it has none. If there are both kinds, the mode
-// is BrokerWaypoint. The policy must be prepared.
+// Brokered returns the mode of the direct broker rules for address, or "" if there are no such rules. If the address has both
+// BrokerOut and BrokerWaypoint rules, the result is BrokerWaypoint. The policy must be prepared.
 func (p *Policy) Brokered(address string) BrokerMode { return p.brokered[address] }
 
-// The publishers and the consumers of a waypoint address must not meet, so routers keep its consumers under a second,
-// balanced address. Clients cannot name that address, because it begins with '$'.
+// waypointPrefix begins the internal address for the consumers of an address with a BrokerWaypoint rule. Messages must travel
+// through the broker, and never straight from a publisher to a consumer, so routers register the consumers under a second,
+// balanced address. Clients cannot name that address, because the prefix begins with '$'.
 const waypointPrefix = "$waypoint/"
 
 var waypointOutputRule = Rule{Distribution: Balanced}
 
-// WaypointOutput returns the internal address under which routers keep the consumers of a waypoint address.
+// WaypointOutput returns the internal address under which routers register the consumers of an address with a BrokerWaypoint
+// rule.
 func WaypointOutput(address string) string { return waypointPrefix + address }
 
-// CutWaypointOutput is the inverse of WaypointOutput. It returns any other address unchanged, and false.
+// CutWaypointOutput is the inverse of WaypointOutput. For any other address, it returns the address unchanged and false.
 func CutWaypointOutput(address string) (string, bool) {
 	return strings.CutPrefix(address, waypointPrefix)
 }
 
-// Bridge is one direction of a broker rule, with everything that a router needs to run it. It is immutable.
+// Bridge is one direction of a broker rule, with everything that a router needs to move the messages. A Bridge is immutable.
 type Bridge struct {
 	Rule      BrokerRule
 	Direction BrokerMode // BrokerOut or BrokerIn
 	Broker    *Broker    // nil if the rule's broker does not exist
-	// ReverseBacklogs is, for a forwarding rule, the Origin.Returns of its messages.
+	// ReverseBacklogs is set only for a forwarding rule, and becomes the Origin.ReverseBacklogs of the forwarded messages.
 	ReverseBacklogs []string
 }
 

@@ -7,18 +7,21 @@ import (
 	"strings"
 )
 
-// A forwarding rule is a BrokerRule between two Posthouse clusters: the site, which has the rule, and the hub, which is
-// its broker. A durable subscription at the sending side is its backlog. Its Address may be a pattern, and its
-// BrokerAddress is always Prefix followed by Address.
+// A forwarding rule is a BrokerRule between two Posthouse clusters. The site has the rule, and the hub acts as the rule's broker.
+// Messages wait in a durable subscription at the sending cluster, which is called the rule's backlog.
+//
+// The rule's Address may be a pattern, and BrokerAddress is always Prefix followed by Address. For example, with Address
+// "orders.#" and Prefix "plant7/", the site's orders.eu is plant7/orders.eu at the hub.
 
-// IsForwardable reports whether a rule can forward to an address or pattern, which it cannot if that is reserved.
+// IsForwardable reports whether a rule can forward to an address or pattern. Addresses that begin with '$' are reserved, and
+// cannot be forwarded to.
 func IsForwardable(address string) bool { return !strings.HasPrefix(address, "$") }
 
-// DefaultBacklog returns the default of BrokerSubscription. Sites may share a login and a manifest, but each needs its
-// own backlog.
+// DefaultBacklog returns the default value of BrokerSubscription. The name includes Broker.Site, because each site needs a
+// separate backlog even if several sites share a login and a manifest.
 func (r *BrokerRule) DefaultBacklog(broker *Broker) string { return r.Name + "-" + broker.Site }
 
-// SetDefaults fills in the fields that the rule leaves open. Its Address must be final.
+// SetDefaults fills in the rule's unset fields. r.Address must already have its final value.
 func (r *BrokerRule) SetDefaults(broker *Broker) {
 	if r.Forward || !IsPattern(r.Address) {
 		r.BrokerAddress = cmp.Or(r.BrokerAddress, r.Prefix+r.Address)
@@ -33,7 +36,7 @@ func (r *BrokerRule) SetDefaults(broker *Broker) {
 	}
 }
 
-// Backlog returns the name of the subscription that a forwarding rule takes its messages from.
+// Backlog returns the name of the subscription from which a forwarding rule takes messages.
 func (r *BrokerRule) Backlog() string { return cmp.Or(r.Subscription, r.BrokerSubscription) }
 
 // Reverses reports whether two forwarding rules move some address between the same clusters in opposite directions.
@@ -44,7 +47,8 @@ func (r *BrokerRule) Reverses(other *BrokerRule) bool {
 	return Overlap(r.Address, other.Address) || Overlap(r.BrokerAddress, other.BrokerAddress)
 }
 
-// ReverseBacklogs lists the backlogs of the rules that reverse the named one. The policy must be prepared.
+// ReverseBacklogs returns the backlogs of the rules that forward in the opposite direction to the named rule; see
+// BrokerRule.Reverses. The policy must be prepared.
 func (p *Policy) ReverseBacklogs(rule string) []string { return p.reverseBacklogs[rule] }
 
 func (p *Policy) findReverseBacklogs() {
@@ -103,7 +107,7 @@ func (r *BrokerRule) checkForward() error {
 	return nil
 }
 
-// forwardConflict is conflict for two forwarding rules.
+// forwardConflict implements conflict for the case that both rules are forwarding rules.
 func (r *BrokerRule) forwardConflict(earlier *BrokerRule) error {
 	if r.Broker != earlier.Broker || r.Mode != earlier.Mode {
 		return nil

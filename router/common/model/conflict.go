@@ -6,8 +6,9 @@ import (
 	"strings"
 )
 
-// Conflict is a pair of patterns that both match Address, where neither is more specific than the other. Adding a rule
-// for Intersection, the pattern of everything that both match, resolves it.
+// Conflict is a pair of patterns that both match Address, while neither pattern is more specific than the other. To resolve the
+// conflict, add a rule for Intersection, which matches exactly the addresses that both patterns match. For example, "orders.*.*"
+// and "*.eu.*" conflict unless the policy has a rule for "orders.eu.*".
 type Conflict struct {
 	Patterns     [2]string
 	Address      string
@@ -21,9 +22,12 @@ func (c Conflict) String() string {
 
 // Conflicts returns up to limit conflicts between the policy's patterns.
 //
-// Comparing all pairs would be quadratic. Instead, patterns are grouped by shape, of which there are few. If each of
-// two shapes is narrower than the other in some respect, their patterns conflict exactly when they agree on the
-// segments that are literal in both, and a hash join finds those.
+// Comparing all pairs of patterns would take quadratic time. Instead, Conflicts groups the patterns by shape, and compares the
+// few shapes. Two shapes can conflict only if each is narrower than the other in some respect. Two patterns of such shapes
+// conflict exactly when the segments that are literal in both shapes are equal, so a hash join on these segments finds the pairs.
+//
+// For example, the shapes of "orders.*.paid" and "*.eu.paid" are both literal only in the third segment. The join key is "paid",
+// so "orders.*.paid" is never compared with "*.eu.sent".
 func (p *Policy) Conflicts(limit int) []Conflict {
 	f := conflictFinder{rules: make(map[string]bool, len(p.Rules)), limit: limit}
 	shapes := map[string]*shape{}
@@ -52,11 +56,11 @@ func (p *Policy) Conflicts(limit int) []Conflict {
 	return f.conflicts
 }
 
-// shape is the structure of a pattern, without the text of its literal segments.
+// shape is the structure of a pattern: the wildcards and separators, without the text of the literal segments.
 type shape struct {
 	key      string
 	star     []bool // which segments are '*'
-	seps     string // the separator after each segment but the last, and after that too if open
+	seps     string // The separator after each segment. The last segment has a separator only if open is set.
 	open     bool   // the pattern ends with '#'
 	patterns [][]string
 }
@@ -85,7 +89,7 @@ func parseShape(pattern string) (words []string, s *shape) {
 	return words, s
 }
 
-// format returns the pattern with this shape and these segments.
+// format returns the pattern that has shape s and the given segments.
 func (s *shape) format(words []string) string {
 	var b strings.Builder
 	for i, word := range words {
@@ -173,7 +177,8 @@ func overlapElements(a, b string) bool {
 			return false
 		}
 		if sepA == 0 || sepA != sepB {
-			// Only an address that ends here can match both. "a/#" also matches "a".
+			// The patterns diverge here, so only an address that ends at this segment can match both. Note that "a/#" also
+			// matches "a".
 			return (sepA == 0 || tailA == "#") && (sepB == 0 || tailB == "#")
 		}
 		a, b = tailA, tailB
@@ -195,7 +200,7 @@ func Intersect(a, b string) (string, bool) {
 	return both.format(fillStars(wordsB, wordsA)), true
 }
 
-// fillStars returns the segments of longer, with each '*' replaced by the segment that shorter has there.
+// fillStars returns a copy of longer in which each '*' is replaced by the segment of shorter at the same index, if there is any.
 func fillStars(longer, shorter []string) []string {
 	words := slices.Clone(longer)
 	for i := range shorter {
@@ -206,9 +211,11 @@ func fillStars(longer, shorter []string) []string {
 	return words
 }
 
-// overlapShapes reports whether the lengths and separators of two shapes allow them to match the same address. a must
-// not have more segments than b. both is the shape of the intersection; narrowerA and narrowerB report whether a
-// shape's ending makes it match less than the other.
+// overlapShapes compares the lengths and separators of the shapes a and b, where a must not have more segments than b. The
+// results are:
+//   - ok, which reports whether some address can match both shapes.
+//   - both, which is the shape of the intersection.
+//   - narrowerA, which reports whether the ending of a excludes addresses that b matches. narrowerB reports the reverse.
 func overlapShapes(a, b *shape) (both *shape, narrowerA, narrowerB, ok bool) {
 	n := len(a.star)
 	inner := max(0, n-1) // separators between the segments of a
@@ -226,7 +233,8 @@ func overlapShapes(a, b *shape) (both *shape, narrowerA, narrowerB, ok bool) {
 	return a, b.open, false, true
 }
 
-// check records a conflict between two patterns, unless their intersection has a rule.
+// check records a conflict between the pattern x of shape a and the pattern y of shape b, unless the policy has a rule for the
+// intersection.
 func (f *conflictFinder) check(a, b *shape, x, y []string, both *shape) {
 	if len(x) < len(y) {
 		a, b, x, y = b, a, y, x

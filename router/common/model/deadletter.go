@@ -9,29 +9,33 @@ import (
 // UserVariable stands for a user's name in the patterns of a role, and at the end of a dead-letter address.
 const UserVariable = "${user}"
 
-// ownerEscaper replaces the characters that would turn an owner's name into a list, a wildcard or the name for a queue.
-// Of these, a user's name can have only the comma. Dots stay, so that UserVariable in a role matches the result.
+// ownerEscaper escapes the characters that would make an owner's name look like a list, a wildcard, or the "queue:" form that
+// DeadLetterQueue uses for queues. The comma is the only such character that a user name can contain. Dots are not escaped, so
+// that UserVariable in a role's pattern matches the result.
 var ownerEscaper = strings.NewReplacer(listSeparator, escapedComma, "*", "$2A", "#", "$23", ":", "$3A", "$", "$24")
 
-// DeadLetterQueue fills in UserVariable in the dead-letter address to, for a subscription of owner on address. Each user
-// and each queue gets a different result: "failed.${user}" becomes "failed.bob" or "failed.queue:jobs".
+// DeadLetterQueue returns the queue for the dead letters of owner's subscription on address. The argument to is the rule's
+// dead-letter address, in which DeadLetterQueue expands UserVariable. Each user and each queue then gets a different result:
+// "failed.${user}" becomes "failed.bob" for the user bob, and "failed.queue:jobs" for the queue jobs.
 func DeadLetterQueue(to, owner, address string) string {
 	prefix, perOwner := strings.CutSuffix(to, UserVariable)
 	switch {
 	case !perOwner:
 		return to
 	case owner == QueueOwner:
-		// The user who pays for a queue must not get its dead letters: it may be permitted only to send.
+		// The user who is charged for a queue must not get the queue's dead letters, because that user may only have permission
+		// to send.
 		return prefix + "queue:" + address
 	}
 	return prefix + ownerEscaper.Replace(owner)
 }
 
-// deadLetterPattern returns a pattern that matches every result of DeadLetterQueue for to.
+// deadLetterPattern returns a pattern that matches every queue that DeadLetterQueue can return for a dead-letter address. For
+// example, the pattern for "failed.${user}" is "failed.#".
 func deadLetterPattern(to string) string { return strings.Replace(to, UserVariable, "#", 1) }
 
-// DeadLetterAddressOfQueue returns the dead-letter address, as a rule spells it, that leads to the queue at address, or "".
-// The policy must be prepared.
+// DeadLetterAddressOfQueue returns the dead-letter address that expands to the queue at address, or "" if there is none. The
+// result is spelled as in the rule: for "failed.bob", it may be "failed.${user}". The policy must be prepared.
 func (p *Policy) DeadLetterAddressOfQueue(address string) string {
 	if p.deadLetterQueues == nil {
 		return ""
@@ -48,7 +52,7 @@ func (p *Policy) IsDeadLetterAddress(address string) bool {
 	return p.DeadLetterAddressOfQueue(address) != ""
 }
 
-// DeadLetterAddresses returns all dead-letter addresses as the rules spell them, sorted.
+// DeadLetterAddresses returns the dead-letter addresses of all rules, sorted, and with UserVariable unexpanded.
 func (p *Policy) DeadLetterAddresses() (list []string) {
 	for _, r := range append([]Rule{p.Default}, p.Rules...) {
 		if to := r.deadLetterAddress(false); to != "" {
@@ -59,8 +63,9 @@ func (p *Policy) DeadLetterAddresses() (list []string) {
 	return slices.Compact(list)
 }
 
-// SharedDeadLetterAddresses returns the dead-letter queues in which one user can displace another's dead letters, sorted.
-// One that serves a single queue is not among them, because the consumers of that queue share its messages anyway.
+// SharedDeadLetterAddresses returns, sorted, the dead-letter queues in which one user's dead letters can evict another user's. A
+// dead-letter queue that serves a single source queue is omitted, because the consumers of the source queue share the messages
+// anyway.
 func (p *Policy) SharedDeadLetterAddresses() []string {
 	shared := map[string]bool{p.Default.DeadLetterAddress: true}
 	for _, r := range p.Rules {
@@ -73,8 +78,8 @@ func (p *Policy) SharedDeadLetterAddresses() []string {
 	})
 }
 
-// checkDeadLetterVariable allows UserVariable only as the last of several segments. A name can have dots, so in any other
-// place no rule could declare the queues of all users.
+// checkDeadLetterVariable allows UserVariable only as the last of several segments. A user name can contain dots, so only a final
+// '#' matches every name. With the variable anywhere else, no rule could declare the queues of all users.
 func checkDeadLetterVariable(to string) error {
 	prefix, perOwner := strings.CutSuffix(to, UserVariable)
 	isWholeSegment := strings.TrimRight(prefix, separators) != prefix
@@ -115,7 +120,8 @@ func (p *Policy) checkDeadLetterRule(r *Rule) error {
 	if !p.For(pattern).IsQueue() {
 		return fmt.Errorf("dead-letter-address: %q is not a queue; add a rule with pattern: %q and type: queue", to, pattern)
 	}
-	// Under "failed.${user}", the user eu.bob would get the queue that "failed.eu.${user}" gives to bob.
+	// Refuse an address that lies inside another per-user address. Otherwise "failed.${user}" for the user eu.bob and
+	// "failed.eu.${user}" for the user bob would be the same queue.
 	for end := range to {
 		outer := to[:end] + UserVariable
 		if outer != to && p.DeadLetterAddressOfQueue(outer) == outer {
@@ -125,11 +131,12 @@ func (p *Policy) checkDeadLetterRule(r *Rule) error {
 	return nil
 }
 
-// CheckDeadLetterChains refuses a rule that gives a dead-letter queue a dead-letter address of its own. Such an address
-// would be ignored. One that the queue only inherits, from a wider pattern or from the default rule, is allowed,
-// unless two rules send dead letters to each other's addresses. That is RabbitMQ's retry loop, which would drop the messages.
+// CheckDeadLetterChains returns an error if a rule gives a dead-letter queue its own dead-letter address, because that address
+// would be ignored. A dead-letter queue may inherit an address from a wider pattern or from the default rule, unless two rules
+// send dead letters to each other's addresses. Such a loop implements retries in RabbitMQ, but would drop the messages in
+// Posthouse.
 //
-// This is not part of Check, because a cluster that has stored such a rule must still start and work.
+// Check does not include this check, because a cluster that has already stored such a rule must still start and work.
 func (p *Policy) CheckDeadLetterChains() error {
 	prepared := *p
 	prepared.Prepare()
@@ -150,13 +157,14 @@ func (p *Policy) CheckDeadLetterChains() error {
 	return nil
 }
 
-// formsLoop reports whether the dead-letter addresses lead from a rule through other rules back to the same rule. A rule that
-// covers its own dead-letter queue, such as "orders.#" with "orders.failed", forms no loop. The policy must be prepared.
+// formsLoop reports whether the dead-letter addresses lead from start, through other rules, back to start. A rule whose pattern
+// covers its own dead-letter queue, such as "orders.#" with "orders.failed", is not a loop. The policy must be prepared.
 func (p *Policy) formsLoop(start *Rule) bool {
 	r := start
 	for hops := range len(p.Rules) {
 		to := r.deadLetterAddress(false)
-		// For fills in a rule with the default rule's address, which is no part of a loop that the operator has written.
+		// A rule returned by For may have inherited the default rule's address. An inherited address is not part of a loop that
+		// the operator has written.
 		if to == "" || to == p.Default.DeadLetterAddress {
 			return false
 		}

@@ -8,7 +8,7 @@ import (
 // RuleDiff describes how one rule differs between two policies.
 type RuleDiff struct {
 	Pattern string // "" for the default rule
-	// IsUser marks a difference in the caps of User, or of the default user if User is "".
+	// IsUser is set if the difference is in a user's caps. User is the user's name, or "" for the default user.
 	IsUser bool
 	User   string
 	// Added and Removed mark a rule that only one of the policies has.
@@ -19,8 +19,8 @@ type RuleDiff struct {
 // FieldDiff is a field's old and new value. "" means unset.
 type FieldDiff struct{ Name, From, To string }
 
-// Diff lists the differences between two policies: the default rule, then address rules by pattern, then user rules by
-// name. It ignores the order of rules.
+// Diff lists the differences between two policies: first the default rule, then the address rules sorted by pattern, and then the
+// user rules sorted by name. The order of the rules within a policy is ignored.
 func Diff(from, to *Policy) (list []RuleDiff) {
 	add := func(d RuleDiff) {
 		if d.Added || d.Removed || len(d.Fields) > 0 {
@@ -38,7 +38,8 @@ func Diff(from, to *Policy) (list []RuleDiff) {
 	return list
 }
 
-// pairUp calls visit for each key in from or to, in order, with the two rules that have it. A missing rule is zero.
+// pairUp calls visit for each key that occurs in from or to, in sorted order, and passes the rule with that key from each list. A
+// missing rule is passed as the zero value.
 func pairUp[R any](from, to []R, key func(R) string, visit func(key string, before, after R, added, removed bool)) {
 	before, after := map[string]R{}, map[string]R{}
 	for _, r := range from {

@@ -9,9 +9,9 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 )
 
-// Limits and Policy are stored and sent in protobuf wire format, with the field numbers of the field tables, so that a
-// new limit or policy field needs no change to a .proto file. Unset fields are omitted and the order is fixed, so equal
-// values have equal encodings. Decoders skip unknown fields.
+// Limits and Policy are stored and sent in protobuf wire format. The field numbers come from the field tables, so a new limit or
+// policy field needs no change to a .proto file. Equal values have equal encodings, because unset fields are omitted and the
+// field order is fixed. Decoders skip unknown fields.
 
 // Field numbers in an encoded Policy.
 const (
@@ -21,10 +21,10 @@ const (
 	policyUser        = 4 // repeated
 	policyBrokerRule  = 5 // repeated; JSON
 
-	userName = 1 // in an encoded UserRule, beside the numbers in userFields
+	userName = 1 // The name's field number in an encoded UserRule. The other numbers are in userFields.
 )
 
-// Encode returns the binary encoding of l. It is empty if no limit is set.
+// Encode returns the binary encoding of l. The encoding is empty if no limit is set.
 func (l Limits) Encode() []byte {
 	var b []byte
 	for i := range limitFields {
@@ -58,7 +58,7 @@ func DecodeLimits(b []byte) (Limits, error) {
 	return l, nil
 }
 
-// Encode returns the binary encoding of p. It is never empty, so callers can use empty bytes to mean "no policy".
+// Encode returns the binary encoding of p. The encoding is never empty, so callers can use an empty slice to mean "no policy".
 func (p *Policy) Encode() []byte {
 	b := appendMessage(nil, policyDefault, p.Default.appendTo(nil))
 	var scratch []byte
@@ -73,14 +73,15 @@ func (p *Policy) Encode() []byte {
 		b = appendMessage(b, policyUser, p.Users[i].appendTo(scratch[:0]))
 	}
 	for i := range p.BrokerRules {
-		encoded, _ := json.Marshal(&p.BrokerRules[i]) // it has only strings, numbers and booleans
+		// Marshal cannot fail, because a rule encodes as only strings, numbers and booleans.
+		encoded, _ := json.Marshal(&p.BrokerRules[i])
 		b = appendMessage(b, policyBrokerRule, encoded)
 	}
 	return b
 }
 
-// DecodePolicy is the inverse of Policy.Encode. It validates and prepares the policy, but does not Check it: a policy that
-// is already in force must always load.
+// DecodePolicy is the inverse of Policy.Encode. It calls Validate and Prepare, but not Check, because a policy that is already in
+// force must always load.
 func DecodePolicy(b []byte) (*Policy, error) {
 	if len(b) == 0 {
 		return nil, errors.New("policy: empty encoding")
@@ -189,7 +190,8 @@ func appendMessage(b []byte, number protowire.Number, message []byte) []byte {
 	return protowire.AppendBytes(protowire.AppendTag(b, number, protowire.BytesType), message)
 }
 
-// scanFields calls visit for each field in b, with its value in n if it is a varint and in data if it is length-delimited.
+// scanFields calls visit for each protobuf field in b. The value of a varint is passed in n, and the value of a length-delimited
+// field in data.
 func scanFields(b []byte, visit func(number protowire.Number, n uint64, data []byte) error) error {
 	for len(b) > 0 {
 		number, wireType, size := protowire.ConsumeTag(b)

@@ -6,29 +6,32 @@ import (
 	"strings"
 )
 
-// RabbitMQ's exchanges are spelled as topics. A message to the exchange logs with the routing key kern.info goes to the address
-// exchanges/logs/kern.info, whatever the exchange's type. Each binding is an address or a pattern in its queue's list. So
-// only binding needs the type, and a message is routed like any other.
+// RabbitMQ's exchanges are mapped onto topics. A message to the exchange "logs" with the routing key "kern.info" is published to
+// the address exchanges/logs/kern.info, whatever the exchange's type. Each binding adds an address or a pattern to the bound
+// queue's address list (see list.go). The exchange's type therefore matters only when a queue is bound, and messages to an
+// exchange are routed like any other message.
 
-// ExchangePrefix begins the addresses of all exchanges. They share a namespace, so one queue can be bound to several.
+// ExchangePrefix begins the addresses of all exchanges. The common prefix puts all exchanges in one namespace, so that a queue
+// can be bound to several exchanges.
 const ExchangePrefix = "exchanges/"
 
 // ExchangeType says how a binding's key selects messages.
 type ExchangeType string
 
 const (
-	DirectExchange ExchangeType = "direct" // the routing key must be equal
-	FanoutExchange ExchangeType = "fanout" // the key does not matter
-	TopicExchange  ExchangeType = "topic"  // the key is a pattern
+	DirectExchange ExchangeType = "direct" // the routing key must equal the binding key
+	FanoutExchange ExchangeType = "fanout" // the binding key is ignored
+	TopicExchange  ExchangeType = "topic"  // the binding key is a pattern
 )
 
-// exchangeEscaper replaces the characters that are ordinary in names and keys at RabbitMQ, but not in addresses.
+// exchangeEscaper escapes the characters that are ordinary in RabbitMQ's exchange names and routing keys, but special in
+// addresses.
 var exchangeEscaper = strings.NewReplacer("$", "$24", listSeparator, escapedComma, "/", "$2F", "*", "$2A", "#", "$23")
 
 // exchangeUnescaper reverses exchangeEscaper.
 var exchangeUnescaper = strings.NewReplacer("$24", "$", escapedComma, listSeparator, "$2F", "/", "$2A", "*", "$23", "#")
 
-// ExchangeAddress returns the address of the messages to an exchange with a routing key, which may be empty.
+// ExchangeAddress returns the address for messages that are sent to exchange with the given routing key. The key may be empty.
 func ExchangeAddress(exchange, key string) string {
 	address := ExchangePrefix + exchangeEscaper.Replace(exchange)
 	if key == "" {
@@ -47,7 +50,7 @@ func ParseExchangeAddress(address string) (exchange, key string, ok bool) {
 	return exchangeUnescaper.Replace(exchange), exchangeUnescaper.Replace(key), true
 }
 
-// ExchangePattern returns the pattern of all messages to an exchange.
+// ExchangePattern returns the pattern that matches every address of an exchange.
 func ExchangePattern(exchange string) string { return ExchangeAddress(exchange, "") + "/#" }
 
 // Binding selects messages of an exchange for a queue.
@@ -57,12 +60,14 @@ type Binding struct {
 	Key      string
 }
 
-// Elements returns the addresses and patterns that the binding adds to its queue's list.
+// Elements returns the addresses and patterns that the binding adds to the queue's address list. It fails if the key of a topic
+// binding has '#' before the last word.
 func (b Binding) Elements() ([]string, error) {
 	exact := ExchangeAddress(b.Exchange, b.Key)
 	switch {
 	case b.Type == FanoutExchange:
-		// The exact address records the key, so that the pattern can stay until each key is unbound.
+		// The pattern selects the messages. The exact address only records the key, so that RemoveFrom can keep the pattern until
+		// every key is unbound.
 		return []string{exact, ExchangePattern(b.Exchange)}, nil
 	case b.Type == DirectExchange || b.Key == "":
 		return []string{exact}, nil
@@ -80,15 +85,16 @@ func (b Binding) Elements() ([]string, error) {
 	return []string{ExchangeAddress(b.Exchange, "") + "/" + strings.Join(words, ".")}, nil
 }
 
-// unboundKey ends the only element of a list without bindings, because a list cannot be empty. No routing key is escaped to it.
+// unboundKey is the suffix of a placeholder element. An address list cannot be empty, so the placeholder remains when a queue's
+// last binding is removed. No routing key can produce this suffix, because exchangeEscaper escapes '$'.
 const unboundKey = "/$unbound"
 
-// IsUnbound reports whether an element of a list only stands in for the bindings that its queue no longer has.
+// IsUnbound reports whether element is the placeholder in the address list of a queue that has no bindings left.
 func IsUnbound(element string) bool {
 	return strings.HasSuffix(element, unboundKey) && strings.HasPrefix(element, ExchangePrefix) && !IsPattern(element)
 }
 
-// AddTo returns a queue's list with the binding. The list is empty for the first binding.
+// AddTo returns a queue's address list with the binding added. For the queue's first binding, pass an empty list.
 func (b Binding) AddTo(list string) (string, error) {
 	elements, err := b.Elements()
 	if err != nil {
@@ -109,11 +115,11 @@ func (b Binding) AddTo(list string) (string, error) {
 var errTooManyBindings = fmt.Errorf("a queue can have %d bindings, with %d bytes of addresses; "+
 	"cover several keys with a pattern on a topic exchange, or use several queues", maxListElements, maxListBytes)
 
-// RemoveFrom returns a queue's list without the binding.
+// RemoveFrom returns a queue's address list with the binding removed.
 func (b Binding) RemoveFrom(list string) string {
 	own, err := b.Elements()
 	if err != nil {
-		return list // it cannot have been added
+		return list // an invalid binding cannot have been added
 	}
 	list = withoutElements(list, b.Exchange, func(element string) bool { return element == own[0] })
 	all := ExchangePattern(b.Exchange)
@@ -124,15 +130,16 @@ func (b Binding) RemoveFrom(list string) string {
 	return list
 }
 
-// WithoutExchange returns a queue's list without its bindings to an exchange.
+// WithoutExchange returns a queue's address list with all bindings to exchange removed.
 func WithoutExchange(list, exchange string) string {
 	all := ExchangePattern(exchange)
 	return withoutElements(list, exchange, func(element string) bool { return Match(all, element) })
 }
 
-// withoutElements removes some of an exchange's elements from a list.
+// withoutElements removes from list the elements for which isRemoved returns true. If no element remains, the result is the
+// exchange's placeholder; see unboundKey.
 func withoutElements(list, exchange string, isRemoved func(element string) bool) string {
-	elements := slices.DeleteFunc(slices.Collect(Elements(list)), isRemoved) // an empty list keeps its one empty element
+	elements := slices.DeleteFunc(slices.Collect(Elements(list)), isRemoved) // An empty list has one empty element, which is kept.
 	if len(elements) == 0 {
 		return ExchangeAddress(exchange, "") + unboundKey
 	}

@@ -10,8 +10,8 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// fields describes every member of Rule, in the order in which policies are printed and encoded. The second argument of
-// each row is its number in the binary encoding; never reuse one.
+// fields describes every field of Rule, in the order in which policies are printed and encoded. The second argument in each row
+// is the field's number in the binary encoding. Never reuse a number.
 var fields = slices.Concat(
 	[]Field{
 		ruleOnly(addressField("pattern", 1, func(r *Rule) *string { return &r.Pattern }, parseRulePattern)),
@@ -44,27 +44,27 @@ var fields = slices.Concat(
 // Field describes one member of Rule.
 type Field struct {
 	Name string // in configuration, manifests and the admin API
-	// RuleOnly marks a field that the default rule cannot set and that is never inherited. Booleans are among them,
+	// RuleOnly marks a field that the default rule cannot set, and that is never inherited. All boolean fields are RuleOnly,
 	// because false cannot be distinguished from unset.
 	RuleOnly bool
-	// Values lists the valid values of an enumeration. It is nil for other fields.
+	// Values lists the valid values of an enumeration, and is nil for other fields.
 	Values []string
-	// Get returns the value in the form that Set parses, or "" if it is unset.
+	// Get returns the value in the form that Set parses, or "" if the field is unset.
 	Get func(*Rule) string
-	// Unset is the value to show for a field that not even the built-in rule sets.
+	// Unset is the text to show when no rule sets the field, not even BuiltinRule.
 	Unset string
-	// Set parses and stores a value. Its errors are meant for users.
+	// Set parses and stores a value. The error message is suitable for users.
 	Set func(*Rule, string) error
 
 	number protowire.Number
-	// A field's stored form is either an integer or a string. Exactly one of these pairs is set.
+	// A field is stored as either an integer or a string, so exactly one of these load and store pairs is set.
 	loadUint    func(*Rule) uint64
 	storeUint   func(*Rule, uint64)
 	loadString  func(*Rule) string
 	storeString func(*Rule, string)
 }
 
-// Fields returns the table of a rule's fields, starting with the pattern. The caller must not modify it.
+// Fields returns the table of a rule's fields, starting with the pattern. The caller must not modify the table.
 func Fields() []Field { return fields }
 
 // FieldNames returns the names of a rule's fields, starting with "pattern".
@@ -75,7 +75,7 @@ func FieldNames() (names []string) {
 	return names
 }
 
-// Entry is a policy field with its value, in the form that the field's Set parses.
+// Entry is the name and the value of a policy field. Text is in the form that Field.Set parses.
 type Entry struct{ Field, Text string }
 
 // Entries returns the fields that r sets, starting with its pattern.
@@ -96,7 +96,7 @@ func LookupField(name string) *Field {
 	return nil
 }
 
-// inherit copies the field from parent if it is unset in r.
+// inherit copies the field from parent to r, unless r sets the field or the field is RuleOnly.
 func (f *Field) inherit(r, parent *Rule) {
 	switch {
 	case f.RuleOnly:
@@ -112,7 +112,8 @@ func ruleOnly(f Field) Field {
 	return f
 }
 
-// limitRows returns a field for each numeric limit, numbered from base.
+// limitRows returns a Field for each numeric limit. The field's name is prefix plus the limit's name, and the field's number is
+// base plus the limit's number. An empty prefix selects the caps, and omits the limits that have no cap.
 func limitRows(prefix string, base protowire.Number, limits func(*Rule) *Limits) (rows []Field) {
 	for _, l := range limitFields {
 		if isCap := prefix == ""; isCap && !l.HasCap() {
@@ -203,7 +204,8 @@ func addressField(name string, number protowire.Number, at func(*Rule) *string, 
 	return Field{
 		Name: name, number: number, Unset: "none",
 		Get: func(r *Rule) string {
-			// Set strips one leading slash, so a stored one needs another in front of it to survive a round trip.
+			// Set strips one leading slash. If the stored value begins with a slash, add a second slash so that the value
+			// survives a round trip.
 			if strings.HasPrefix(*at(r), "/") {
 				return "/" + *at(r)
 			}

@@ -5,30 +5,32 @@ import "strconv"
 // Cause is the reason why a subscription dropped a message.
 type Cause uint8
 
-// The values are part of the storage and wire formats, so add new ones at the end. Zero is not a cause: it marks acknowledged messages.
+// The values are part of the storage and wire formats, so add new causes at the end. Zero is not a cause, and marks acknowledged
+// messages.
 const (
 	CauseMaxMessages Cause = iota + 1
 	CauseMaxBytes
 	CauseMaxAge
-	CauseInFlight    // a limit dropped it while it was in flight, so it may have been processed
-	CauseRejected    // the subscriber rejected it
-	CauseExpired     // its time to live ended
-	CausePartitioned // a partitioned router published it without knowing the subscription
+	CauseInFlight    // A limit dropped the message while in flight, so a consumer may have processed the message.
+	CauseRejected    // the subscriber rejected the message
+	CauseExpired     // the message's time to live ended
+	CausePartitioned // published at a partitioned router that did not know the subscription
 	CauseMaxDeliveries
-	CauseSuspended // it was published while OverflowSuspend had suspended the subscription
-	CauseOperator  // an operator discarded it
-	CauseRequeued  // it was a dead letter and went back to its original address
-	CauseElsewhere // it was only for other subscriptions of its topic; no statistic counts it
-	CauseSeek      // a seek moved the subscription past it
-	CauseRecovered // the cluster was recovered from one node, which may have lacked it; never counted
-	CauseRestored  // the cluster was restored from a backup that may predate it; never counted
-	CauseDisk      // the disks were short, and its backlog was among the largest
-	// CauseUpstream is a drop at a cluster that forwards to this one, and CauseFarUpstream at one that forwards to that.
-	// Their counts are upper bounds, and appear only in gaps.
+	CauseSuspended // published while OverflowSuspend had suspended the subscription
+	CauseOperator  // an operator discarded the message
+	CauseRequeued  // a dead letter was sent back to its original address
+	CauseElsewhere // meant only for other subscriptions of the feed; no statistic counts this cause
+	CauseSeek      // a seek moved the subscription past the message
+	CauseRecovered // the cluster was recovered from one node, which may have lacked messages; never counted
+	CauseRestored  // the cluster was restored from a backup, which may predate messages; never counted
+	CauseDisk      // disk space was low, and the backlog was among the largest
+	// CauseUpstream is a drop at a cluster that forwards to this cluster. CauseFarUpstream is a drop one hop further upstream.
+	// Both counts are upper bounds, and appear only in gaps.
 	CauseUpstream
 	CauseFarUpstream
-	CauseSuperseded // last-value replaced it with a newer message; statistics count it apart from the drops
-	// CauseReplaced is a message that the subscriber had not got when it replaced its subscription. It appears only in gaps.
+	CauseSuperseded // last-value replaced the message with a newer message; statistics count this separately from drops
+	// CauseReplaced means that the subscriber replaced the subscription before receiving the message. This cause appears only in
+	// gaps.
 	CauseReplaced
 
 	// NumCauses is the length of an array indexed by Cause.
@@ -49,12 +51,12 @@ func (c Cause) String() string {
 	return "cause-" + strconv.Itoa(int(c))
 }
 
-// Reported reports whether messages dropped for this cause are part of the subscription's Gap. The subscriber already
-// knows what it rejected.
+// Reported reports whether messages dropped for this cause are part of the subscription's Gap. Rejected messages are not, because
+// the subscriber already knows about its own rejections.
 func (c Cause) Reported() bool { return c != CauseRejected && c.IsLoss() }
 
-// IsLoss reports whether the drop log and the alarms cover this cause. A message requeued for another subscription was
-// never meant for this one, and a superseded one has a replacement.
+// IsLoss reports whether the drop log and the alarms cover this cause. CauseElsewhere is not a loss, because the message was
+// never meant for this subscription. CauseSuperseded is not a loss, because a newer message replaces the dropped message.
 func (c Cause) IsLoss() bool { return c != CauseElsewhere && c != CauseSuperseded }
 
 // IsLimit reports whether the cause is a limit on the backlog.
@@ -66,8 +68,9 @@ func (c Cause) IsLimit() bool {
 	return false
 }
 
-// IsRecoverable reports whether messages dropped for this cause are kept for redelivery (G17). Those that are too old must
-// not be read again, and keeping those that a short disk has dropped would free no space.
+// IsRecoverable reports whether messages dropped for this cause are kept for redelivery (G17). Messages that are too old are not
+// kept, because they must not be read again. Messages dropped for CauseDisk are not kept, because the drop would then free no
+// space.
 func (c Cause) IsRecoverable() bool {
 	switch c {
 	case CauseMaxMessages, CauseMaxBytes, CauseInFlight, CauseSuspended, CauseRejected, CauseMaxDeliveries, CauseOperator, CauseSeek:
@@ -80,31 +83,33 @@ func (c Cause) IsRecoverable() bool {
 func (c Cause) IsUpperBound() bool {
 	switch c {
 	case CauseInFlight, CauseOperator, CauseSeek:
-		// These drop messages in flight, whose outcomes are then ignored.
+		// These causes can drop messages in flight, whose outcomes are then ignored.
 		return true
 	case CausePartitioned, CauseUpstream, CauseFarUpstream:
 		// The node that counted the messages did not know which subscriptions missed them.
 		return true
 	case CauseReplaced:
-		// Both subscriptions store new messages for a moment, and a link of the old one may still be acknowledging.
+		// The old and the new subscription both store new messages for a moment, and a link of the old subscription may still be
+		// acknowledging messages.
 		return true
 	}
 	return false
 }
 
-// MaxGapRanges bounds Gap.Ranges. Beyond it, neighboring ranges are merged.
+// MaxGapRanges is the maximum length of Gap.Ranges. Neighboring ranges are merged to stay within this length.
 const MaxGapRanges = 16
 
-// Gap summarizes dropped messages: all that a subscriber has not acknowledged, or the part that one delivery reports.
-// Acknowledging that delivery acknowledges the report.
+// Gap summarizes dropped messages: either all drops that a subscriber has not acknowledged, or the drops that one delivery
+// reports. When the subscriber acknowledges that delivery, the report is acknowledged too.
 //
-// A subscription numbers its drops 1, 2, 3 and so on, and calls these numbers versions. So a span of versions says exactly
-// which drops were reported or acknowledged, however the ranges have been merged. Versions never go back, and a recovery
-// skips some.
+// Ranges can be merged, so a range cannot identify what was reported. Instead, a subscription numbers its drops 1, 2, 3 and so
+// on. These numbers are called versions, and a span of versions says exactly which drops were reported or acknowledged. For
+// example, a Gap with After 10 and Version 13 covers the drops 11, 12 and 13. Versions never decrease, and a recovery skips some
+// versions.
 type Gap struct {
-	// The gap covers the versions above After, through Version. Both are 0 if there is no gap.
+	// The gap covers the versions in (After, Version]. Both fields are 0 if there is no gap.
 	After, Version uint64
-	// Total counts all drops of the subscription through Version, including the acknowledged ones.
+	// Total counts all drops of the subscription up to and including Version, whether acknowledged or not.
 	Total    uint64
 	Messages uint64
 	Bytes    uint64            // an upper bound
@@ -112,13 +117,13 @@ type Gap struct {
 	Ranges   []GapRange        // oldest first
 	// UnknownCause, if not zero, is why an unknown number of further messages may be missing.
 	UnknownCause Cause
-	// UnknownVersion is the version of the latest such loss, which is numbered like a single drop.
+	// UnknownVersion is the version of the latest loss of unknown size. Such a loss takes one version, like a single drop.
 	UnknownVersion uint64
 }
 
-// Keep returns a part of the gap. count says how many of the versions above after, through through, belong to it.
+// Keep returns the part of the gap that count selects. count must return how many of the versions in (after, through] to keep.
 //
-// The number of messages is exact. If only a part of a range with several causes is kept, the causes are an estimate.
+// The result's Messages is exact. Causes is an estimate if only part of a range with several causes is kept.
 func (g Gap) Keep(count func(after, through uint64) uint64) Gap {
 	if g.UnknownCause != 0 && count(g.UnknownVersion-1, g.UnknownVersion) == 0 {
 		g.UnknownCause = 0
@@ -138,7 +143,8 @@ func (g Gap) Keep(count func(after, through uint64) uint64) Gap {
 	return g
 }
 
-// SubtractCauses takes n messages out of causes, as far as possible from the likely cause.
+// SubtractCauses subtracts n messages from causes. It subtracts as many as possible from the likely cause, and the rest from the
+// other causes.
 func SubtractCauses(causes *[NumCauses]uint64, n uint64, likely Cause) {
 	for i := 0; i < len(causes) && n > 0; i++ {
 		count := &causes[(int(likely)+i)%len(causes)]
@@ -150,8 +156,8 @@ func SubtractCauses(causes *[NumCauses]uint64, n uint64, likely Cause) {
 
 // GapRange is one part of a Gap. A merged range may hold fewer messages than lie between From and Through.
 type GapRange struct {
-	Version       uint64 // of its last drop
-	Feed          uint64 // the shard's ID for the address
+	Version       uint64 // the version of the range's last drop
+	Feed          uint64 // the shard's ID for the feed that held the messages
 	From, Through uint64 // positions in the shard, inclusive
 	Messages      uint64
 	Bytes         uint64

@@ -36,8 +36,9 @@ func (l Limits) MarshalJSON() ([]byte, error) {
 	return []byte("{" + strings.Join(members, ",") + "}"), nil
 }
 
-// UnmarshalJSON is the inverse of MarshalJSON. It also treats 0, "" and null as unset. It ignores unknown keys, so that a
-// client can read the responses of a newer node.
+// UnmarshalJSON is the inverse of MarshalJSON. A duration or overflow mode that is "" or null is unset, as is a Switch that is
+// null. A count or size that is 0 or null is an error. Unknown keys are ignored, so that a client can read the responses of a
+// newer node.
 func (l *Limits) UnmarshalJSON(data []byte) error {
 	var members map[string]json.RawMessage
 	if err := json.Unmarshal(data, &members); err != nil {
@@ -86,15 +87,16 @@ func (f *LimitField) setJSON(l *Limits, raw json.RawMessage) error {
 	return nil
 }
 
-// CountJSONItems returns an upper bound on the elements and members of all arrays and objects in a JSON text, without
-// allocating. An item of two bytes can decode into hundreds, so callers check the count before they decode untrusted text.
+// CountJSONItems returns an upper bound on the number of array elements and object members in a JSON text, without allocating. An
+// item of two bytes can take hundreds of bytes once decoded, so callers check the count before decoding untrusted text.
 func CountJSONItems(text []byte) int {
 	items, _ := countJSON(text)
 	return items
 }
 
-// CountJSONElements is like CountJSONItems, but leaves out the members of objects. In a valid JSON text, the result is an upper
-// bound on the elements of all arrays. Each element of a list decodes into a whole struct, even if it is just "0".
+// CountJSONElements is like CountJSONItems, but does not count object members. For a valid JSON text, the result is an upper
+// bound on the number of array elements. Elements matter because each element of a list decodes into a whole struct, even if the
+// element is just "0".
 func CountJSONElements(text []byte) int {
 	items, members := countJSON(text)
 	return items - members

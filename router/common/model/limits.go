@@ -12,20 +12,21 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 )
 
-// Unlimited is the value of a limit that has been turned off explicitly. Its text form is "none".
+// Unlimited is the value of a limit that has been turned off explicitly. The text form is "none".
 const Unlimited uint64 = math.MaxUint64
 
-// Off is the value of keep-dropped or keep-dropped-bytes that keeps nothing. It is the lowest value that is not unset.
+// Off is the value of keep-dropped or keep-dropped-bytes that keeps nothing, and of a Switch that is turned off. Off is 1 because
+// 0 means unset.
 const Off uint64 = 1
 
-// On is the value of a Switch that is turned on. Its other value is Off.
+// On is the value of a Switch that is turned on. The opposite is Off.
 const On uint64 = 2
 
 // Limits bounds a subscription's backlog and deliveries.
 //
-// A zero field is unset: the next source in the order of precedence (operator, client, policy, built-in default)
-// supplies the value. Unlimited overrides those sources. Code that enforces a limit treats both as "no bound"; see
-// Enforced.
+// A zero field is unset, and takes its value from the next source in the order of precedence: operator, client, policy, built-in
+// default. Unlimited is an explicit value, so it overrides the later sources. Code that enforces a limit treats both zero and
+// Unlimited as "no bound"; see Enforced.
 type Limits struct {
 	MaxMessages    uint64
 	MaxBytes       uint64
@@ -40,32 +41,33 @@ type Limits struct {
 	MaxRedeliveryDelayMS uint64
 	MaxActiveConsumers   uint64
 
-	// These bound the dropped messages that are kept for redelivery; see KeepsDropped.
+	// KeepDroppedMS and KeepDroppedBytes bound the dropped messages that are kept for redelivery; see KeepsDropped.
 	KeepDroppedMS    uint64
 	KeepDroppedBytes uint64
 
-	// These are On or Off.
+	// LastValue and PriorityDelivery are switches, whose values are On and Off.
 	LastValue        uint64
 	PriorityDelivery uint64
 
-	// fastFirstRetry means that RedeliveryDelayMS applies only from the second failure on. It is part of the built-in
-	// default for a subscription with max-deliveries, and cannot be requested.
+	// fastFirstRetry means that the first retry is fast, and RedeliveryDelayMS applies only from the second failure on. The flag
+	// is part of the built-in default for a subscription with max-deliveries, and cannot be requested.
 	fastFirstRetry bool
 }
 
 const dayMS = 24 * 60 * 60 * 1000
 
-// The built-in redelivery delays. With max-deliveries they are longer, or a short outage would use up all attempts.
+// The built-in redelivery delays. A subscription with max-deliveries gets the longer "limited" delays, because otherwise a short
+// outage would use up all delivery attempts.
 const (
 	fastRetryDelayMS  = 10
 	limitedDelayMS    = 1000
 	maxLimitedDelayMS = 60_000
 )
 
-// limitFields describes every numeric member of Limits.
+// limitFields describes every numeric field of Limits.
 //
-// Every backlog is bounded by default. Delivery failures, ack timeouts and idleness drop nothing by default: the backlog
-// limits already bound their cost, and a message that failed ten times during a database outage is not a bad message.
+// Every backlog is bounded by default. Delivery failures, ack timeouts and idleness drop nothing by default, for two reasons: the
+// backlog limits already bound the cost, and a message that failed ten times during a database outage is not a poison message.
 var limitFields = []LimitField{
 	{
 		Name: "max-messages", number: 1, Unit: Count, Default: 100_000, Cap: 10_000_000,
@@ -148,22 +150,22 @@ const (
 // LimitField describes one numeric member of Limits.
 type LimitField struct {
 	Name    string // in configuration, manifests and flags, and in link properties after "posthouse:"
-	Usage   string // one line of help
+	Usage   string // one line of help text
 	Unit    Unit
 	Default uint64 // applies if no policy sets a default
 	Cap     uint64 // the highest value a client may request if no policy sets a cap; see HasCap
-	HasOff  bool   // it can be Off, and cannot be Unlimited
+	HasOff  bool   // the limit can be Off, and cannot be Unlimited
 	At      func(*Limits) *uint64
 
-	number            protowire.Number // in the binary encoding; never reuse one
-	onlyAffectsTiming bool             // it decides when messages are delivered, and neither drops nor fails any
+	number            protowire.Number // the field number in the binary encoding; never reuse a number
+	onlyAffectsTiming bool             // the limit only affects the timing of deliveries, and never drops or fails a message
 }
 
-// LimitFields returns the table of numeric limits. The caller must not modify it.
+// LimitFields returns the table of numeric limits. The caller must not modify the table.
 func LimitFields() []LimitField { return limitFields }
 
-// HasCap reports whether a policy can cap the limit. A Switch has only a default, because a cap of "on" would look as if
-// it turned the switch on.
+// HasCap reports whether a policy can cap the limit. A Switch has a default but no cap, because a cap of "on" would be mistaken
+// for turning the switch on.
 func (f *LimitField) HasCap() bool { return f.Unit != Switch }
 
 // Keyword returns the word that the limit accepts in place of a quantity: "none" or "off".
@@ -174,7 +176,7 @@ func (f *LimitField) Keyword() string {
 	return "none"
 }
 
-// Set parses text, a positive quantity or the Keyword, and stores it in l.
+// Set parses text, which is a positive quantity or the Keyword, and stores the value in l.
 func (f *LimitField) Set(l *Limits, text string) error {
 	if f.Unit == Switch {
 		return f.Unit.parseLimit(f.At(l), text, false)
@@ -191,10 +193,10 @@ func (f *LimitField) Set(l *Limits, text string) error {
 	return f.Unit.parseLimit(f.At(l), text, true)
 }
 
-// Get returns the limit in the form that Set parses, or "" if it is unset.
+// Get returns the limit in the form that Set parses, or "" if the limit is unset.
 func (f *LimitField) Get(l *Limits) string { return f.Format(*f.At(l)) }
 
-// Format is like Get for a single value.
+// Format is like Get, but formats the value n instead of a field of Limits.
 func (f *LimitField) Format(n uint64) string {
 	if f.HasOff && n == Off {
 		return "off"
@@ -219,7 +221,7 @@ func (f *LimitField) JSONName() string {
 	return strings.Join(words, "")
 }
 
-// Bound returns limit, or 0 if it is unset or Unlimited.
+// Bound returns limit, or 0 if limit is unset or Unlimited.
 func Bound(limit uint64) uint64 {
 	if limit == Unlimited {
 		return 0
@@ -227,8 +229,8 @@ func Bound(limit uint64) uint64 {
 	return limit
 }
 
-// VolumeWarning returns a warning if the named limit, in bytes, exceeds a volume of the given size, and otherwise "". A
-// limit of 0 is unlimited, and a volume of 0 is unknown.
+// VolumeWarning returns a warning if the named limit exceeds the size of the disk volume, and "" otherwise. Both sizes are in
+// bytes. A limit of 0 means unlimited, and a volume of 0 means that the size is unknown.
 func VolumeWarning(name string, limit, volume uint64) string {
 	limit = cmp.Or(limit, Unlimited)
 	if volume == 0 || limit <= volume {
@@ -238,10 +240,10 @@ func VolumeWarning(name string, limit, volume uint64) string {
 		name, Bytes.FormatLimit(limit), volume>>20)
 }
 
-// maxDuration is the longest time limit. It is far from overflowing when added to a timestamp.
+// maxDuration is the longest time limit, about 137 years. Adding maxDuration to a timestamp cannot overflow.
 const maxDuration = 100_000 * 24 * time.Hour / 2
 
-// duration converts a time limit in milliseconds. It returns 0 if there is no bound.
+// duration converts a time limit from milliseconds to a time.Duration of at most maxDuration. It returns 0 if there is no bound.
 func duration(ms uint64) time.Duration {
 	return time.Duration(min(Bound(ms), uint64(maxDuration/time.Millisecond))) * time.Millisecond
 }
@@ -249,8 +251,8 @@ func duration(ms uint64) time.Duration {
 // MaxAge returns MaxAgeMS as a duration, or 0 if there is no bound.
 func (l Limits) MaxAge() time.Duration { return duration(l.MaxAgeMS) }
 
-// SlowAck is how long a delivery must have been its consumer's oldest unsettled one to be pointed out to operators. It has
-// no effect on the delivery.
+// SlowAck is how long a delivery must remain a consumer's oldest unsettled delivery before operators see it reported as slow.
+// SlowAck has no effect on the delivery.
 const SlowAck = 10 * time.Second
 
 // AckTimeout returns AckTimeoutMS as a duration, or 0 if there is no bound.
@@ -259,7 +261,8 @@ func (l Limits) AckTimeout() time.Duration { return duration(l.AckTimeoutMS) }
 // ExpiresAfter returns ExpiresAfterMS as a duration, or 0 if there is no bound.
 func (l Limits) ExpiresAfter() time.Duration { return duration(l.ExpiresAfterMS) }
 
-// KeepsDropped reports whether dropped messages are kept for redelivery. They never are without both bounds.
+// KeepsDropped reports whether dropped messages are kept for redelivery. That requires both KeepDroppedMS and KeepDroppedBytes to
+// be finite and above Off.
 func (l Limits) KeepsDropped() bool {
 	return Bound(l.KeepDroppedMS) > Off && Bound(l.KeepDroppedBytes) > Off
 }
@@ -267,10 +270,12 @@ func (l Limits) KeepsDropped() bool {
 // KeepDropped returns KeepDroppedMS as a duration.
 func (l Limits) KeepDropped() time.Duration { return duration(l.KeepDroppedMS) }
 
-// RedeliveryDelay returns how long a message waits after the given number of failures: RedeliveryDelayMS after the first,
-// and twice as long after each further one, up to MaxRedeliveryDelayMS. It is never less than RedeliveryDelayMS.
+// RedeliveryDelay returns the backoff after the given number of failed deliveries. The backoff is RedeliveryDelayMS after the
+// first failure, and doubles with each further failure, up to MaxRedeliveryDelayMS. If MaxRedeliveryDelayMS is the lower of the
+// two, the backoff stays at RedeliveryDelayMS. The built-in delays are 10 ms, 20 ms, 40 ms and so on, up to 5 s.
 //
-// With max-deliveries and the built-in redelivery-delay, one prompt retry comes before these.
+// With max-deliveries and the built-in redelivery-delay, one fast retry comes first. The built-in backoff is then 10 ms after the
+// first failure and 1 s after the second, and doubles from there up to 60 s.
 func (l Limits) RedeliveryDelay(failures uint32) time.Duration {
 	first := duration(l.RedeliveryDelayMS)
 	if first == 0 || failures == 0 {
@@ -289,7 +294,7 @@ func (l Limits) RedeliveryDelay(failures uint32) time.Duration {
 	return first << (failures - 1)
 }
 
-// MaxFailures returns MaxDeliveries in the range of a failure count, or 0 if there is no bound.
+// MaxFailures returns MaxDeliveries, clamped to the range of a failure count, or 0 if there is no bound.
 func (l Limits) MaxFailures() uint32 { return uint32(min(Bound(l.MaxDeliveries), 1<<31)) }
 
 // Or returns l with every unset field taken from fallback.
@@ -309,16 +314,18 @@ func (l Limits) Bounds() Limits {
 	return l
 }
 
-// Enforced returns the form in which a shard stores and enforces l: a limit is a bound if and only if it is not zero, and
-// Overflow is set.
+// Enforced returns l in the form that a shard stores and enforces: zero is the only value that means "no bound", and Overflow is
+// always set.
 func (l Limits) Enforced() Limits {
 	l.Overflow = cmp.Or(l.Overflow, OverflowDropOldest)
 	return l.Bounds()
 }
 
-// LoweredBy describes each limit that is lower in next than in l, as in "max-age from 7d to 1h, max-deliveries from none
-// to 5". Giving up OverflowReject counts too, because only that mode drops nothing. It returns "" if no limit is lower.
-// An unset field means no bound, as in effective limits. Limits that only pace deliveries are left out.
+// LoweredBy describes each limit that is lower in next than in l, as in "max-age from 7d to 1h, max-deliveries from none to 5".
+// It returns "" if no limit is lower.
+//
+// A change from OverflowReject to another mode also counts, because only OverflowReject drops nothing. An unset field means no
+// bound, as in effective limits. Limits that only affect the timing of deliveries are omitted.
 func (l Limits) LoweredBy(next Limits) string {
 	var lowered []string
 	for _, f := range limitFields {
@@ -337,12 +344,12 @@ func (l Limits) LoweredBy(next Limits) string {
 // StartsLastValue reports whether next turns last-value on, which discards the older values in a backlog.
 func (l Limits) StartsLastValue(next Limits) bool { return l.LastValue != On && next.LastValue == On }
 
-// Overflow selects what happens when a backlog reaches one of its limits.
+// Overflow selects what happens when a backlog reaches a limit.
 type Overflow uint8
 
 // The values are part of the storage and wire formats.
 const (
-	OverflowUnset      Overflow = 0 // inherited
+	OverflowUnset      Overflow = 0 // inherit the mode
 	OverflowDropOldest Overflow = 1 // drop the oldest messages to make room
 	OverflowReject     Overflow = 2 // reject publishes to the address
 	OverflowDropNewest Overflow = 3 // drop new messages until there is room

@@ -9,29 +9,32 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// A subscription can take several addresses or patterns. They form a list, which is one string in place of its address:
-// "orders.paid,orders.refund.#". The elements are sorted and distinct, so equal lists are equal strings.
+// A subscription can have several addresses or patterns. These elements form a list, which is a single string that is used
+// wherever the subscription's address would be: "orders.paid,orders.refund.#". The elements are sorted and distinct, so equal
+// lists are equal strings.
 //
-// A list is a kind of pattern. IsPattern is true for it, so it is refused wherever one address is needed, and Match,
-// Subscribes and Overlap look at each element. Only indexes by address, such as a PatternMap, need Elements.
+// A list is a kind of pattern. IsPattern returns true for a list, so code that needs a single address refuses lists. Match,
+// Subscribes and Overlap look at each element. Only code that indexes by address, for example in a PatternMap, needs to call
+// Elements.
 //
-// A queue's name is never a list, and may contain commas. Its address spells them as escapedComma, so that no index and no
-// permission check can take it for a list.
+// A queue's name is never a list, but may contain commas. In the queue's address each comma is replaced by escapedComma, so that
+// no index or permission check can mistake the address for a list.
 
 const (
 	listSeparator = ","
 	escapedComma  = "$2C"
 )
 
-// QueueAddress returns the address of the queue with a canonical name. An address is returned unchanged.
+// QueueAddress converts a queue's canonical name to the queue's address, by escaping commas. An address is returned unchanged.
 func QueueAddress(name string) string { return strings.ReplaceAll(name, listSeparator, escapedComma) }
 
-// QueueName returns the name of the queue at an address. A name is returned unchanged.
+// QueueName is the inverse of QueueAddress. A name is returned unchanged.
 func QueueName(address string) string {
 	return strings.ReplaceAll(address, escapedComma, listSeparator)
 }
 
-// CanonicalQueue is amqp.CanonicalAddress for text that an operator has supplied, and that may be the name of a queue.
+// CanonicalQueue is like amqp.CanonicalAddress, but also escapes commas. Use it for an operator's input that may be the name of a
+// queue.
 func CanonicalQueue(text string) string { return QueueAddress(amqp.CanonicalAddress(text)) }
 
 // Bounds on a list.
@@ -43,7 +46,8 @@ const (
 // IsList reports whether an address is a list of several addresses or patterns.
 func IsList(address string) bool { return strings.Contains(address, listSeparator) }
 
-// Elements iterates over the addresses and patterns of a list. Any other address is its own only element.
+// Elements iterates over the addresses and patterns of a list. An address that is not a list yields a single element, the address
+// itself.
 func Elements(address string) iter.Seq[string] { return strings.SplitSeq(address, listSeparator) }
 
 // CountElements returns the number of Elements.
@@ -57,7 +61,8 @@ func firstElement(address string) string {
 
 // AnyElement reports whether test is true for at least one of the Elements.
 func AnyElement(address string, test func(element string) bool) bool {
-	// Unlike the iterator, this loop never allocates. Permissions are checked with it for every relayed message.
+	// Unlike the Elements iterator, this loop never allocates. That matters because the permission check for every relayed
+	// message calls AnyElement.
 	for more := true; more; {
 		var element string
 		element, address, more = strings.Cut(address, listSeparator)
@@ -73,19 +78,20 @@ func EveryElement(address string, test func(element string) bool) bool {
 	return !AnyElement(address, func(element string) bool { return !test(element) })
 }
 
-// Includes reports whether address equals list, or one of its Elements. It does not expand wildcards.
+// Includes reports whether address equals list or an element of list. Wildcards are not expanded.
 func Includes(list, address string) bool {
 	return list == address || AnyElement(list, func(element string) bool { return element == address })
 }
 
-// JoinList returns the list of some canonical addresses or patterns. If only one is distinct, it returns that one.
+// JoinList sorts canonical addresses or patterns, removes duplicates, and joins the rest into a list. If a single element
+// remains, the result is that element.
 func JoinList(elements []string) string {
 	sorted := slices.Sorted(slices.Values(elements))
 	return strings.Join(slices.Compact(sorted), listSeparator)
 }
 
-// CanonicalList is amqp.CanonicalAddress for the address of a subscription, which may be a list. It ignores spaces around
-// the elements of a list. It does not validate.
+// CanonicalList is like amqp.CanonicalAddress for the address of a subscription, which may be a list. Spaces around the elements
+// of a list are ignored. The result is not validated; see CheckList.
 func CanonicalList(text string) string {
 	if !IsList(text) {
 		return amqp.CanonicalAddress(text)
@@ -97,7 +103,7 @@ func CanonicalList(text string) string {
 	return JoinList(elements)
 }
 
-// CheckListSize returns an error if a list, in any spelling, exceeds the bounds.
+// CheckListSize returns an error if list has too many elements or bytes. The list need not be canonical.
 func CheckListSize(list string) error {
 	if n := CountElements(list); n > maxListElements || len(list) > maxListBytes {
 		return fmt.Errorf("the address list has %d elements and %d bytes, but at most %d and %d are allowed; "+
@@ -106,8 +112,8 @@ func CheckListSize(list string) error {
 	return nil
 }
 
-// CheckList returns an error if address is a list, but not a valid and canonical one. The caller must still check each
-// element as it checks a single address.
+// CheckList returns an error if address is a list that is invalid or not canonical. The caller must still check each element in
+// the same way as a single address.
 func CheckList(address string) error {
 	if !IsList(address) {
 		return nil
@@ -130,7 +136,7 @@ func CheckList(address string) error {
 	return nil
 }
 
-// CheckNotList returns an error, which explains the comma, if address is a list.
+// CheckNotList returns an error if address is a list. The error explains how to write a queue name that contains a comma.
 func CheckNotList(address string) error {
 	if !IsList(address) {
 		return nil

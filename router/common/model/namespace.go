@@ -10,7 +10,8 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 )
 
-// SingleNamespace is the Rule.NamespaceDepth that is written "namespace-depth: 0". It is not zero, because that means unset.
+// SingleNamespace is the value of Rule.NamespaceDepth for "namespace-depth: 0", which puts all addresses in one namespace. The
+// value cannot be zero, because zero means unset.
 const SingleNamespace uint64 = math.MaxUint64
 
 func namespaceDepthField(name string, number protowire.Number) Field {
@@ -31,13 +32,14 @@ func namespaceDepthField(name string, number protowire.Number) Field {
 	return f
 }
 
-// Namespace returns the leading segments of an address that choose its shard: the first one, or as many as
-// namespace-depth says. A shorter address is its own namespace. With the depth 0 the namespace is "".
-// Namespace does not allocate once the policy is prepared.
+// Namespace returns the leading segments of an address, which determine the address's shard. The setting namespace-depth gives
+// the number of segments, and defaults to 1. For example, the namespace of "orders.eu.paid" is "orders" at depth 1, "orders.eu"
+// at depth 2, and "" at depth 0. An address with fewer segments than the depth is its own namespace. Namespace does not allocate
+// once the policy is prepared.
 //
-// The depth depends only on the address's first segment and the separator after it, whichever rule supplies its
-// other fields. So all addresses that match a pattern share one namespace if Namespace(pattern) has no wildcard.
-// A list has the namespace of its first element; see CheckStoredPattern.
+// The depth depends only on the address's first segment and the following separator, even if a more specific rule supplies the
+// address's other settings. So if Namespace(pattern) has no wildcard, all addresses that match the pattern share one namespace. A
+// list has the namespace of its first element; see CheckStoredPattern.
 func (p *Policy) Namespace(address string) string {
 	address = firstElement(address)
 	depth := p.namespaceDepth(address)
@@ -54,8 +56,8 @@ func (p *Policy) Namespace(address string) string {
 	return address[:len(address)-len(tail)-1]
 }
 
-// CheckStoredPattern returns an error unless the addresses that a pattern matches are all in one namespace, which a pattern
-// needs in order to be stored. The pattern may be a list.
+// CheckStoredPattern returns an error unless all addresses that match pattern are in one namespace. Messages can be stored only
+// for such a pattern. The pattern may be a list.
 func (p *Policy) CheckStoredPattern(pattern string) error {
 	first := firstElement(pattern)
 	for element := range Elements(pattern) {
@@ -101,8 +103,8 @@ func (p *Policy) namespaceDepth(address string) uint64 {
 	return cmp.Or(depth, p.Default.NamespaceDepth, 1)
 }
 
-// checkSingleNamespace refuses a rule that would take its addresses out of the single namespace.
-// A durable subscription to "#" would not get their messages.
+// checkSingleNamespace refuses any rule that sets namespace-depth while the default is SingleNamespace. The rule's addresses
+// would leave the single namespace, so a durable subscription to "#" would miss messages.
 func (p *Policy) checkSingleNamespace() error {
 	if p.Default.NamespaceDepth != SingleNamespace {
 		return nil

@@ -5,62 +5,66 @@ import (
 	"errors"
 )
 
-// Stamp is what a subscription says about a message that a forwarding rule takes from it. With it the other cluster
-// stores the message once and in order, and reports what the subscription has dropped. router/internal/bridge/DESIGN.md
-// describes the protocol.
+// Stamp is the metadata that a subscription attaches to each message for a forwarding rule. The receiving cluster uses the stamp
+// to store the message once and in order, and to report the subscription's drops. router/internal/bridge/DESIGN.md describes the
+// protocol.
 type Stamp struct {
-	Subscription uint64 // its ID
-	// Generation rises with each seek and recovery. Numbers of different generations cannot be compared.
+	Subscription uint64 // the ID of the source subscription
+	// Generation increases with each seek and recovery. Values of Number are comparable only within one generation.
 	Generation uint64
-	// Number counts the subscription's messages, without holes. It is 0 in a notice, and otherwise at least 1.
+	// Number numbers the subscription's messages consecutively, from 1. Number is 0 in a notice; see IsNotice.
 	Number uint64
-	// After is the Checksum of the message of the same address that must be published first, or 0. The bridge sets it.
+	// After is the Checksum of an earlier message to the same address that must be published first, or 0. The bridge sets After.
 	After uint64
-	// Link rises whenever a bridge attaches to the subscription.
+	// Link increases whenever a bridge attaches to the subscription.
 	Link uint64
-	// Takeover is the last Link that came from another installation of the site than the one before it, or 0.
+	// Takeover is the value of Link at the most recent change of installation, when a different installation of the site attached
+	// than before. Takeover is 0 if the installation has never changed.
 	Takeover uint64
-	// Floor is the Number up to which all messages have left the backlog for good.
+	// Floor is the Number up to which all messages have permanently left the backlog.
 	Floor uint64
 	// Size is the size of the stored message in bytes.
 	Size uint64
-	// Checksum identifies the message. Its Number cannot, because a rolled-back or cloned source uses that again.
+	// Checksum identifies the message. Number cannot serve that purpose, because a rolled-back or cloned source reuses numbers.
 	Checksum uint64
-	// Unsettled is how many messages are sent and have no committed outcome. After a crash they are sent again.
+	// Unsettled is the number of messages that have been sent and have no committed outcome. These messages are resent after a
+	// crash.
 	Unsettled uint64
 
 	Drops Drops
 }
 
-// IsNotice reports whether the stamp belongs to no message, and only reports the state of its subscription.
+// IsNotice reports whether the stamp is a notice: a stamp without a message, which only reports the subscription's state.
 func (s *Stamp) IsNotice() bool { return s.Number == 0 }
 
 // Drops are the running totals of the messages that a subscription will never forward.
 type Drops struct {
 	Own      uint64 // dropped by the subscription itself
-	Upstream uint64 // reported to it with CauseUpstream
-	Unknown  uint64 // rises when an unknown number may be missing; the value has no other meaning
+	Upstream uint64 // reported to the subscription with CauseUpstream
+	Unknown  uint64 // Unknown increases when an unknown number of messages may be missing. The value has no other meaning.
 }
 
-// Exceeds reports whether d has news for a cluster that has been told of known.
+// Exceeds reports whether any total in d is higher than in known, which holds the totals that were already reported to a cluster.
 func (d Drops) Exceeds(known Drops) bool {
 	return d.Own > known.Own || d.Upstream > known.Upstream || d.Unknown > known.Unknown
 }
 
-// Origin says where a forwarded message comes from. The router that receives the message adds to its Stamp.
+// Origin describes the source of a forwarded message. The router that receives the message adds the other fields to the Stamp.
 type Origin struct {
 	Stamp
-	// Source identifies the subscription, its cluster and the user who forwards from it.
+	// Source identifies the combination of the source subscription, the source cluster and the forwarding user.
 	Source Digest
-	// Backlog is like Source, but stays the same if the subscription or its cluster is replaced. Only a notice has it.
+	// Backlog is like Source, but stays the same when the subscription or the source cluster is replaced. Backlog is set only in
+	// a notice.
 	Backlog Digest
-	// Patterns cover the addresses of the rule to which its user may forward.
+	// Patterns match the addresses that the rule covers and that the rule's user has permission to forward to.
 	Patterns []string
-	// ReverseBacklogs names the subscriptions that forward to where the message comes from, and will therefore skip it.
+	// ReverseBacklogs names the subscriptions that forward in the opposite direction. These subscriptions skip the message, so
+	// that the message does not return to its source.
 	ReverseBacklogs []string
 }
 
-// Bytes returns the approximate memory of o, which is more than its encoding takes. o may be nil.
+// Bytes returns the approximate size of o in memory, which exceeds the encoded size. o may be nil.
 func (o *Origin) Bytes() int {
 	if o == nil {
 		return 0
@@ -87,7 +91,7 @@ func (s *Stamp) counters() [12]*uint64 {
 	}
 }
 
-// Append appends the encoding of s. Clusters of different versions exchange it, so new fields go at the end.
+// Append appends the encoding of s to b. Clusters of different versions exchange stamps, so add new fields at the end.
 func (s *Stamp) Append(b []byte) []byte {
 	b = binary.AppendUvarint(b, s.Subscription)
 	for _, counter := range s.counters() {

@@ -7,7 +7,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// separators divide an address into segments. They are not interchangeable: "a.b" does not match "a/b".
+// separators divide an address into segments. The two separators are not interchangeable: "a.b" does not match "a/b".
 const separators = "/."
 
 // TemporaryPrefix begins the names of the routers' temporary addresses, whose messages are never stored.
@@ -19,7 +19,7 @@ const maxPatternLen = 1024
 // maxPatternSegments bounds the segments of a pattern that has a wildcard.
 const maxPatternSegments = 32
 
-// ParsePattern validates a pattern and returns its canonical form. It refuses a list.
+// ParsePattern validates a pattern and returns the canonical form. A list is an error.
 func ParsePattern(s string) (string, error) {
 	if err := CheckNotList(s); err != nil {
 		return "", err
@@ -48,8 +48,8 @@ func ParsePattern(s string) (string, error) {
 	return canonical, nil
 }
 
-// IsPattern reports whether an address is a list, or has a segment that is '*' or '#'. Clients may subscribe to such an
-// address, but not publish to it. A '*' or '#' within a longer segment is an ordinary character.
+// IsPattern reports whether an address is a list, or has a segment that is '*' or '#'. Clients may subscribe to a pattern, but
+// cannot publish to a pattern. A '*' or '#' within a longer segment is an ordinary character.
 func IsPattern(address string) bool {
 	if IsList(address) {
 		return true
@@ -66,11 +66,12 @@ func IsPattern(address string) bool {
 	return false
 }
 
-// needsLiteral reports whether a subscription's pattern must spell out the first segment of an address.
+// needsLiteral reports whether address is a system address, whose first segment no wildcard in a subscription's pattern may
+// match.
 func needsLiteral(address string) bool { return strings.HasPrefix(address, "$") }
 
-// Subscribes reports whether a subscription to pattern, which may be a plain address, selects an address. It is Match,
-// except that no wildcard matches a first segment that begins with '$', and that pattern may be a list.
+// Subscribes reports whether a subscription to pattern, which may be a plain address, selects address. Subscribes differs from
+// Match in two ways: no wildcard matches a first segment that begins with '$', and pattern may be a list.
 func Subscribes(pattern, address string) bool {
 	return EveryElement(address, func(a string) bool {
 		return AnyElement(pattern, func(p string) bool {
@@ -79,13 +80,13 @@ func Subscribes(pattern, address string) bool {
 	})
 }
 
-// AreNested reports whether one of two patterns selects every address that the other does.
+// AreNested reports whether a selects every address that b selects, or the reverse.
 func AreNested(a, b string) bool { return Subscribes(a, b) || Subscribes(b, a) }
 
-// Match reports whether an address matches a pattern. See Rule.Pattern for the syntax. If address is itself a pattern,
-// Match reports whether everything that it matches also matches pattern.
+// Match reports whether address matches pattern. See Rule.Pattern for the syntax. If address is itself a pattern, Match reports
+// whether pattern matches everything that address matches.
 //
-// address may be a list. pattern is never split.
+// If address is a list, every element must match. The pattern is never split into elements.
 func Match(pattern, address string) bool {
 	return EveryElement(address, func(element string) bool { return matchElement(pattern, element) })
 }
@@ -112,7 +113,7 @@ func matchElement(pattern, address string) bool {
 	}
 }
 
-// cutSegment splits off the first segment. sep is 0 if it was the last.
+// cutSegment splits s at the first separator. sep is 0 if s has only one segment.
 func cutSegment(s string) (segment string, sep byte, tail string) {
 	// A loop is fastest for the usual short segments.
 	const short = 16
@@ -124,7 +125,7 @@ func cutSegment(s string) (segment string, sep byte, tail string) {
 	if len(s) <= short {
 		return s, 0, ""
 	}
-	// IndexByte compares many bytes at a time, so a long segment costs a lookup little more than a short one.
+	// IndexByte compares many bytes at a time, so a long segment makes a lookup only slightly slower than a short segment.
 	end := len(s)
 	for i := range len(separators) {
 		if at := strings.IndexByte(s[:end], separators[i]); at >= 0 {
@@ -137,7 +138,8 @@ func cutSegment(s string) (segment string, sep byte, tail string) {
 	return s[:end], s[end], s[end+1:]
 }
 
-// matchesSegment reports whether a segment of a pattern covers one of an address, which may itself be a pattern.
+// matchesSegment reports whether the pattern segment want matches the address segment word. The address may itself be a pattern,
+// so word may be a wildcard.
 func matchesSegment(want, word string) bool {
 	return want == word || (want == "*" && word != "#")
 }
@@ -148,16 +150,16 @@ func BeginsWithWildcard(address string) bool {
 	return word == "*" || word == "#"
 }
 
-// PatternShape is a pattern without its literal text: "a.*.b" and "c.*.d" have the same shape. A PatternMap follows one path
-// for all patterns of a shape, so the segments of the different shapes bound the time of a lookup.
+// PatternShape is a pattern without its literal text: "a.*.b" and "c.*.d" have the same shape. A PatternMap lookup follows one
+// path for all patterns of a shape, so the total number of segments in the distinct shapes bounds the time of a lookup.
 type PatternShape struct {
 	Segments int
 	stars    uint32 // a bit for each segment that is '*'
 	open     bool   // the last segment is '#'
 }
 
-// MaxShapeSegments bounds the segments of one user's different pattern shapes together. All shapes of up to six segments
-// take half of it.
+// MaxShapeSegments bounds the total number of segments in one user's distinct pattern shapes. All possible shapes of up to six
+// segments add up to 963 segments, or about half of the bound.
 const MaxShapeSegments = 2048
 
 // ShapeOf returns the shape of a pattern.
@@ -176,13 +178,13 @@ func ShapeOf(pattern string) (s PatternShape) {
 // ShapeSet counts the shapes of one user's patterns. The zero value is empty and ready for use.
 type ShapeSet struct {
 	patterns map[PatternShape]int
-	segments int // of the keys of patterns
+	segments int // the sum of Segments over the keys of patterns
 }
 
-// Segments returns the segments of the different shapes together.
+// Segments returns the total number of segments in the distinct shapes.
 func (s *ShapeSet) Segments() int { return s.segments }
 
-// Growth returns what a pattern would add to Segments: 0 if the set has its shape already.
+// Growth returns how much Segments would grow if pattern were added. The result is 0 if the set already has the pattern's shape.
 func (s *ShapeSet) Growth(pattern string) int {
 	shape := ShapeOf(pattern)
 	if s.patterns[shape] > 0 {

@@ -5,17 +5,20 @@ import (
 	"strings"
 )
 
-// PatternMap maps patterns to values, and finds the patterns that match an address. The zero value is an empty map. It is
-// not safe for concurrent use while it is modified.
+// PatternMap maps patterns to values, and finds the patterns that match an address. The zero value is an empty map. Concurrent
+// lookups are safe only while the map is not being modified.
 //
-// It is a path-compressed trie of segments. Every node has a value or at least two children, so a pattern adds at most two
-// nodes and its own bytes, however many segments it has. A lookup follows at most one path for each PatternShape in the map.
+// The map is a path-compressed trie of segments. For example, "orders.eu.paid" and "orders.eu.*" are stored as a node "orders.eu"
+// with the children "paid" and "*". Every node has a value or at least two children, so a new pattern costs at most two nodes
+// plus the pattern's bytes, regardless of the number of segments. A lookup follows at most one path for each PatternShape in the
+// map.
 type PatternMap[V any] struct {
 	root branch[V]
 	len  int
 }
 
-// branch holds the alternatives at the start of a pattern or after a separator, by their first segment.
+// branch holds the nodes that can come at the start of a pattern or after a separator, indexed by the first segment of each
+// node's label.
 type branch[V any] struct {
 	words   map[string]*patternNode[V]
 	star    *patternNode[V]
@@ -23,11 +26,11 @@ type branch[V any] struct {
 	deleted int // words removed since the map was allocated
 }
 
-// patternNode is a run of segments that some patterns share.
+// patternNode is a sequence of segments that one or more patterns share.
 type patternNode[V any] struct {
-	label string       // whole segments; a copy, so that it does not keep a deleted pattern in memory
-	value *V           // of the pattern that ends here
-	next  [2]branch[V] // indexed like separators
+	label string       // label consists of whole segments. The string is a copy, so that a deleted pattern does not stay in memory.
+	value *V           // the value of the pattern that ends here, or nil
+	next  [2]branch[V] // the children after each separator, in the order of separators
 }
 
 // Len returns the number of patterns.
@@ -50,7 +53,7 @@ func (m *PatternMap[V]) Set(pattern string, v V) {
 	n.value = &v
 }
 
-// Delete removes a pattern, if the map has it.
+// Delete removes a pattern, if present.
 func (m *PatternMap[V]) Delete(pattern string) {
 	if _, ok := m.Get(pattern); ok {
 		m.root.remove(pattern)
@@ -58,10 +61,10 @@ func (m *PatternMap[V]) Delete(pattern string) {
 	}
 }
 
-// Each calls yield for the value of every pattern that matches an address in the sense of Subscribes, until yield returns
-// false. At each segment a literal comes before '*', and '*' before '#'. Each does not allocate.
+// Each calls yield with the value of every pattern that matches address, as defined by Subscribes, until yield returns false. At
+// each segment, a literal is visited before '*', and '*' before '#'. Each does not allocate.
 //
-// It returns the number of segments that it has compared, which is a measure of its work.
+// The result is the number of segments compared, which measures the cost of the lookup.
 func (m *PatternMap[V]) Each(address string, yield func(V) bool) (compared int) {
 	if needsLiteral(address) {
 		m.root.child(address).each(address, yield, &compared)
@@ -98,7 +101,7 @@ func (m *PatternMap[V]) getSubtree(word string, sep byte) (v V, ok bool) {
 	return *n.value, true
 }
 
-// child returns the node whose first segment is the pattern's, or nil.
+// child returns the node whose label begins with the first segment of pattern, or nil.
 func (b *branch[V]) child(pattern string) *patternNode[V] {
 	switch word, _, _ := cutSegment(pattern); word {
 	case "*":
@@ -110,7 +113,7 @@ func (b *branch[V]) child(pattern string) *patternNode[V] {
 	}
 }
 
-// setChild replaces the node for the first segment of label. nil removes it.
+// setChild makes n the node for the first segment of label. If n is nil, the existing node is removed.
 func (b *branch[V]) setChild(label string, n *patternNode[V]) {
 	switch word, _, _ := cutSegment(label); {
 	case word == "*":
@@ -126,7 +129,8 @@ func (b *branch[V]) setChild(label string, n *patternNode[V]) {
 	}
 }
 
-// deleteWord removes a literal alternative. A Go map never shrinks, so it is replaced once it may be mostly empty.
+// deleteWord removes the child for a literal segment. A Go map never shrinks, so b.words is reallocated once the deletions
+// outnumber the remaining entries.
 func (b *branch[V]) deleteWord(word string) {
 	delete(b.words, word)
 	b.deleted++
@@ -149,7 +153,7 @@ func (b *branch[V]) find(pattern string) *patternNode[V] {
 	return n.after(pattern[shared]).find(pattern[shared+1:])
 }
 
-// insert is like find, but creates the node.
+// insert is like find, but creates the node if necessary.
 func (b *branch[V]) insert(pattern string) *patternNode[V] {
 	n := b.child(pattern)
 	if n == nil {
@@ -159,7 +163,7 @@ func (b *branch[V]) insert(pattern string) *patternNode[V] {
 	}
 	shared := sharedSegments(n.label, pattern)
 	if shared < len(n.label) {
-		// The pattern ends or turns off within the label, so the shared part becomes a node of its own.
+		// The pattern ends or diverges in the middle of the label, so split the node. The shared segments become a new parent.
 		parent := &patternNode[V]{label: strings.Clone(n.label[:shared])}
 		below := parent.after(n.label[shared])
 		n.label = strings.Clone(n.label[shared+1:])
@@ -193,7 +197,8 @@ func (b *branch[V]) remove(pattern string) {
 	}
 }
 
-// sharedSegments returns the length in bytes of the leading segments that a and b have in common. Their first ones are equal.
+// sharedSegments returns the length in bytes of the leading segments that a and b have in common. The first segments of a and b
+// must be equal.
 func sharedSegments(a, b string) (length int) {
 	for start := 0; ; start = length + 1 {
 		aWord, aSep, _ := cutSegment(a[start:])
@@ -236,7 +241,7 @@ func (n *patternNode[V]) after(sep byte) *branch[V] {
 	return &n.next[1]
 }
 
-// each visits the patterns that match the remainder of an address. It returns false once yield has.
+// each visits the patterns that match the remainder of an address. It returns false as soon as yield returns false.
 func (b *branch[V]) each(address string, yield func(V) bool, compared *int) bool {
 	if len(b.words) > 0 {
 		word, _, _ := cutSegment(address)
@@ -247,7 +252,7 @@ func (b *branch[V]) each(address string, yield func(V) bool, compared *int) bool
 	return b.star.each(address, yield, compared) && b.hash.each(address, yield, compared)
 }
 
-// each is branch.each for one alternative. n may be nil.
+// each is like branch.each for a single child. n may be nil.
 func (n *patternNode[V]) each(address string, yield func(V) bool, compared *int) bool {
 	if n == nil {
 		return true

@@ -8,26 +8,26 @@ import (
 	"strings"
 )
 
-// Policy configures addresses and users for the whole cluster. Meta stores it and sends it to routers with their leases.
-// A Policy is immutable once it has been prepared.
+// Policy configures addresses and users for the whole cluster. The meta group stores the policy, and sends it to each router with
+// the router's lease. A Policy must not be modified after Prepare.
 type Policy struct {
-	// Rules apply to the addresses that match their patterns. The most specific match wins, regardless of order.
+	// Rules configure addresses by pattern. The most specific matching rule wins, regardless of order.
 	Rules []Rule
-	// Default applies to addresses that match no rule, and supplies the fields that a rule leaves unset, except for
-	// those marked Field.RuleOnly. Its Pattern is empty.
+	// Default applies to addresses that match no rule. Default also supplies the fields that a rule leaves unset, unless the
+	// field is marked Field.RuleOnly. Default.Pattern is empty.
 	Default Rule
 
 	UserPolicy
 
-	// BrokerRules are in the order in which they were added. A manifest has them in a section of their own.
+	// BrokerRules are ordered from the oldest to the newest. A manifest lists broker rules in a separate section.
 	BrokerRules []BrokerRule
 
-	// Set by Prepare.
+	// Prepare sets the fields below.
 	tree             *PatternMap[*Rule]
-	deadLetterQueues *PatternMap[string] // each dead-letter address, under the pattern of its queues
-	deadLetterRules  []*Rule             // those with a dead-letter address
+	deadLetterQueues *PatternMap[string] // the dead-letter addresses, keyed by deadLetterPattern
+	deadLetterRules  []*Rule             // the rules with a dead-letter address
 	brokered         map[string]BrokerMode
-	reverseBacklogs  map[string][]string // see Returns
+	reverseBacklogs  map[string][]string // by rule name; see ReverseBacklogs
 }
 
 // Rule configures the addresses that match Pattern. Zero fields are unset. The table in fields.go describes each field.
@@ -43,12 +43,12 @@ type Rule struct {
 	Distribution Distribution
 	Priority     Priority
 
-	// NamespaceDepth is the number of leading segments that form a namespace. Unlike other fields, it also governs the
-	// addresses that match a more specific rule, so use Policy.Namespace instead of reading it from Policy.For.
-	// The depth 0 is stored as SingleNamespace.
+	// NamespaceDepth is the number of leading segments that form a namespace. Unlike most fields, NamespaceDepth also applies to
+	// addresses that match a more specific rule, so call Policy.Namespace instead of reading the field from the result of
+	// Policy.For. The depth 0 is stored as SingleNamespace.
 	NamespaceDepth uint64
 
-	Defaults    Limits // for subscriptions that request none
+	Defaults    Limits // apply where a subscription requests no limit
 	Caps        Limits // the highest limits that a client may request
 	AllowReject bool   // whether a client may request OverflowReject
 
@@ -56,15 +56,15 @@ type Rule struct {
 	DedupWindowMS uint64
 	DedupMessages uint64
 
-	// RetainAgeMS and RetainBytes bound the history that is kept for replay. Like NamespaceDepth, they also govern the addresses
+	// RetainAgeMS and RetainBytes bound the history that is kept for replay. Like NamespaceDepth, both also apply to addresses
 	// that match a more specific rule. See Retention.
 	RetainAgeMS, RetainBytes uint64
 
-	// AutoCreateQueues is "false" if clients may not create queues by using them. See MayAutoCreate.
+	// AutoCreateQueues is "false" if a client's first use of a queue must not create the queue. See MayAutoCreate.
 	AutoCreateQueues string
-	// DeadLetterAddress is the queue that receives messages that were rejected or reached max-deliveries, and with
-	// DeadLetterExpired those that expired. NoDeadLetterAddress overrides the default rule's address.
-	// Its last segment may be UserVariable; see DeadLetterQueue.
+	// DeadLetterAddress is the queue for messages that were rejected or reached max-deliveries. If DeadLetterExpired is set,
+	// expired messages go there too. The value NoDeadLetterAddress overrides the default rule's address. The last segment may be
+	// UserVariable; see DeadLetterQueue.
 	DeadLetterAddress string
 	DeadLetterExpired bool
 }
@@ -75,10 +75,11 @@ const NoDeadLetterAddress = "none"
 // IsQueue reports whether the rule declares its addresses to be queues.
 func (r *Rule) IsQueue() bool { return r.Type == Queue }
 
-// AllowsQueue reports whether an address can be a queue: the rule declares it one, or sets neither type nor distribution.
+// AllowsQueue reports whether the rule's addresses can be queues. That is the case if the rule has the type Queue, or sets
+// neither a type nor a distribution.
 func (r *Rule) AllowsQueue() bool { return r.IsQueue() || (r.Type == "" && r.Distribution == "") }
 
-// MayAutoCreate reports whether a client that expects a queue at the address may create it.
+// MayAutoCreate reports whether a client that expects a queue at one of the rule's addresses may create the queue.
 func (r *Rule) MayAutoCreate() bool { return r.AllowsQueue() && r.AutoCreateQueues != "false" }
 
 // DedupWindow returns the rule's deduplication window, with DefaultDedupWindow for unset fields.
@@ -106,8 +107,8 @@ const (
 	DeduplicateContainer Deduplicate = "container" // all links; the container-id stands in for a missing producer name
 )
 
-// Isolated selects what a partitioned router does with a publish to an address that may have a durable subscription
-// unknown to it.
+// Isolated selects what a partitioned router does with a publish when the address may have a durable subscription that the router
+// does not know about.
 type Isolated string
 
 const (
@@ -119,8 +120,8 @@ const (
 type Outage string
 
 const (
-	OutageWait   Outage = "wait"   // they wait, unless the client asks otherwise; the default
-	OutageReject Outage = "reject" // they fail with an error
+	OutageWait   Outage = "wait"   // requests wait, unless the client asks otherwise; the default
+	OutageReject Outage = "reject" // requests fail with an error
 )
 
 // Unrouted selects the outcome of a publish that has no subscriber.
@@ -131,21 +132,21 @@ const (
 	UnroutedRelease Unrouted = "release"
 )
 
-// Settlement selects when a topic publish that nothing stores is accepted.
+// Settlement selects when the router accepts a message that is published to a topic and is not stored.
 type Settlement string
 
 const (
-	SettlementOnEnqueue Settlement = "on-enqueue" // when it is queued for the subscribers; the default
-	SettlementEndToEnd  Settlement = "end-to-end" // when a subscriber accepts it
+	SettlementOnEnqueue Settlement = "on-enqueue" // when the message is queued for the subscribers; the default
+	SettlementEndToEnd  Settlement = "end-to-end" // when a subscriber accepts the message
 )
 
 // Priority overrides the header priority of messages in transit between nodes. It is "0" to "9", or PriorityOwn.
 type Priority string
 
-// PriorityOwn uses the priority in each message's header. It is the default.
+// PriorityOwn, the default, uses the priority in each message's header.
 const PriorityOwn Priority = "own"
 
-// Number returns the priority of all messages. ok is false if each message has its own.
+// Number returns the priority that p imposes on all messages. ok is false if each message keeps its own priority.
 func (p Priority) Number() (n uint8, ok bool) {
 	if len(p) == 1 && p[0] >= '0' && p[0] <= '9' {
 		return p[0] - '0', true
@@ -159,13 +160,13 @@ type Distribution string
 const (
 	Multicast Distribution = "multicast" // every live subscriber and durable subscription; the default
 	Closest   Distribution = "closest"   // one consumer, preferably on the publisher's node
-	Balanced  Distribution = "balanced"  // one consumer, the one with the fewest unsettled deliveries
+	Balanced  Distribution = "balanced"  // the consumer with the fewest unsettled deliveries
 )
 
 // Anycast reports whether each message goes to a single live consumer and is never stored.
 func (d Distribution) Anycast() bool { return d == Closest || d == Balanced }
 
-// Prepare resolves inheritance and builds the indexes that make lookups fast. Call it before sharing the policy.
+// Prepare resolves inheritance and builds the indexes that make lookups fast. Call Prepare before sharing the policy.
 func (p *Policy) Prepare() {
 	rules := slices.Clone(p.Rules)
 	p.deadLetterQueues = new(PatternMap[string])
@@ -186,7 +187,7 @@ func (p *Policy) Prepare() {
 		}
 	}
 	p.tree = new(PatternMap[*Rule])
-	for i := range slices.Backward(rules) { // the first of several equal patterns wins
+	for i := range slices.Backward(rules) { // backward, so that the first of several equal patterns wins
 		p.tree.Set(rules[i].Pattern, &rules[i])
 	}
 	p.applyBrokerRules()
@@ -196,9 +197,11 @@ func (p *Policy) Prepare() {
 // systemRule applies to addresses that begin with '$', which no pattern matches.
 var systemRule Rule
 
-// For returns the rule for an address, with inherited fields filled in. The caller must not modify it. For does not
-// allocate once the policy is prepared. For a pattern it returns the most specific rule that covers the whole pattern.
-// A list has no rule of its own; look up each of its Elements.
+// For returns the rule for an address, with inherited fields filled in. The caller must not modify the rule. For does not
+// allocate once the policy is prepared.
+//
+// If address is a pattern, the result is the most specific rule that covers the whole pattern. A list has no single rule, so look
+// up each of the list's Elements instead.
 func (p *Policy) For(address string) *Rule {
 	if strings.HasPrefix(address, "$") {
 		if strings.HasPrefix(address, waypointPrefix) {
@@ -206,7 +209,7 @@ func (p *Policy) For(address string) *Rule {
 		}
 		return &systemRule
 	}
-	// The first match is the most specific one, provided that the policy has no Conflicts.
+	// The first match is the most specific, provided that the policy has no Conflicts.
 	if rule, ok := p.patterns().First(address); ok {
 		return rule
 	}
@@ -216,7 +219,7 @@ func (p *Policy) For(address string) *Rule {
 // noPatterns is the trie of a policy without rules.
 var noPatterns PatternMap[*Rule]
 
-// patterns returns the trie of the rules. If the policy has not been prepared, it builds a temporary one.
+// patterns returns the trie of the rules. If the policy has not been prepared, patterns builds a temporary trie.
 func (p *Policy) patterns() *PatternMap[*Rule] {
 	switch {
 	case p.tree != nil:
@@ -229,12 +232,12 @@ func (p *Policy) patterns() *PatternMap[*Rule] {
 	return prepared.tree
 }
 
-// DeadLetterAddressFor returns the address that receives the dead letters of an address, or "" if they are dropped.
-// expired selects the destination of expired messages. A dead letter is never dead-lettered again.
-// The result may have UserVariable, which DeadLetterQueue fills in.
+// DeadLetterAddressFor returns the address that receives the dead letters of address, or "" if such messages are dropped. Set
+// expired to get the destination of expired messages. A dead letter is never dead-lettered again. The result may contain
+// UserVariable, which DeadLetterQueue expands.
 //
-// For a pattern, the result says only whether some of its messages may have a dead-letter address. Each message goes
-// where its own address says.
+// If address is a pattern, the result only says whether some matching messages may have a dead-letter address. The actual
+// destination depends on the address of each message.
 func (p *Policy) DeadLetterAddressFor(address string, expired bool) string {
 	if first, rest, isList := strings.Cut(address, listSeparator); isList {
 		return cmp.Or(p.DeadLetterAddressFor(first, expired), p.DeadLetterAddressFor(rest, expired))
@@ -245,7 +248,8 @@ func (p *Policy) DeadLetterAddressFor(address string, expired bool) string {
 	to := p.For(address).deadLetterAddress(expired)
 	if to == "" && IsPattern(address) {
 		for _, rule := range p.deadLetterRules {
-			// Of the rules that cover the whole pattern, only the most specific one applies, and For has found that one.
+			// Consider only rules that cover part of the pattern. Of the rules that cover the whole pattern, only the most
+			// specific applies, and For has already found that rule.
 			coversPart := Overlap(rule.Pattern, address) && !Match(rule.Pattern, address)
 			if to == "" && coversPart {
 				to = rule.deadLetterAddress(expired)
@@ -262,7 +266,7 @@ func (r *Rule) deadLetterAddress(expired bool) string {
 	return r.DeadLetterAddress
 }
 
-// Check reports why a policy cannot be applied. In addition to Validate it checks the rules against each other.
+// Check returns an error if the policy cannot be applied. It calls Validate, and then checks the rules against each other.
 func (p *Policy) Check() error {
 	if err := p.Validate(); err != nil {
 		return err
@@ -281,7 +285,7 @@ func (p *Policy) Check() error {
 	return cmp.Or(p.checkSingleNamespace(), p.checkBrokerRules(), p.checkDeadLetterAddresses(), p.checkRetention())
 }
 
-// Validate checks each rule on its own.
+// Validate checks each rule in isolation.
 func (p *Policy) Validate() error {
 	for i := range p.Rules {
 		r := &p.Rules[i]
@@ -298,7 +302,7 @@ func (p *Policy) Validate() error {
 	return p.UserPolicy.validate()
 }
 
-// name identifies the rule in messages.
+// name identifies the rule in error messages.
 func (r *Rule) name() string {
 	if r.Pattern == "" {
 		return "default policy"

@@ -5,26 +5,26 @@ import "strconv"
 // Digest is the first 16 bytes of a SHA-256 hash.
 type Digest [16]byte
 
-// DedupKey identifies a message across retries, whichever link and router they arrive on. A shard stores a key's
-// message once within Window.
+// DedupKey identifies a message across retries, even if a retry arrives on a different link or router. Within Window, a shard
+// stores only one message for each key.
 type DedupKey struct {
-	Producer Digest // of the user and the producer's name
-	// ID is the digest of the message-id and its type, or eight zero bytes followed by a sequence number. A producer
-	// that uses sequence numbers publishes in their order, so a retry of a message that was not stored is refused once
-	// a later one has been (ReasonOutOfOrder).
+	Producer Digest // the digest of the user and the producer's name
+	// ID is either the digest of the message-id and its type, or eight zero bytes followed by a sequence number. A producer that
+	// uses sequence numbers publishes in sequence order. So if a message was not stored but a later message was, a retry of the
+	// earlier message is refused with ReasonOutOfOrder.
 	ID     Digest
 	Window DedupWindow
 }
 
-// DedupWindow bounds how long a DedupKey is remembered: until Millis have passed, or until its producer has published
-// Messages more messages to the address.
+// DedupWindow bounds how long a DedupKey is remembered: until Millis milliseconds have passed, or until the producer has
+// published Messages further messages to the address.
 type DedupWindow struct {
 	Millis   uint64
 	Messages uint64
 }
 
-// DefaultDedupWindow is long enough for a client to notice a lost connection, try several nodes, and start a file of
-// 100,000 lines again.
+// DefaultDedupWindow is long enough for a client to notice a lost connection, try several nodes, and resend a file of 100,000
+// lines from the start.
 var DefaultDedupWindow = DedupWindow{Millis: 600_000, Messages: 100_000}
 
 // Reason classifies the refusal of a publish.
@@ -36,22 +36,25 @@ const (
 	ReasonNoQuorum     Reason = 2
 	ReasonDisk         Reason = 3
 	ReasonMemory       Reason = 4
-	ReasonCanceled     Reason = 5 // the router abandoned the publish before the shard had committed it
+	ReasonCanceled     Reason = 5 // the router abandoned the publish before the shard committed the message
 	ReasonSize         Reason = 6
 	ReasonUnauthorized Reason = 7
 	ReasonPartitioned  Reason = 8  // the router is partitioned and the policy is IsolatedRefuse
 	ReasonStreamFull   Reason = 9  // the router's publish stream to the shard is full
 	ReasonRemoved      Reason = 10 // the target queue or subscription was deleted while the message was in transit
-	ReasonOutOfOrder   Reason = 11 // a retry, after a later message of its producer was stored; see DedupKey
+	ReasonOutOfOrder   Reason = 11 // a retry arrived after the producer's later message was stored; see DedupKey
 
 	ReasonDeliveryLost       Reason = 12 // a transaction settles a delivery that no longer belongs to its link
-	ReasonTransactionTimeout Reason = 13 // a shard has aborted the transaction because its decision took too long
-	ReasonTransactionSize    Reason = 14 // a transaction alone exceeds a limit of a subscription with OverflowReject, or is too much work
-	ReasonDelay              Reason = 15 // the max-age of the queue, or of every subscription, would drop the message before it is due
-	ReasonDeferred           Reason = 16 // the router must send the message again in a later turn; publishers never see it
-	ReasonUnwanted           Reason = 17 // no one would consume a message from a broker; only broker rules see it
-	ReasonStale              Reason = 18 // the source of a forwarded message is past its Stamp, but it is no known duplicate
-	ReasonOriginsFull        Reason = 19 // the shard has no room to remember a forwarded message
+	ReasonTransactionTimeout Reason = 13 // a shard aborted the transaction because the decision took too long
+	// The transaction by itself exceeds a limit of a subscription with OverflowReject, or is too much work for one commit.
+	ReasonTransactionSize Reason = 14
+	// The max-age of the queue, or of every subscription, would drop the delayed message before it is due.
+	ReasonDelay    Reason = 15
+	ReasonDeferred Reason = 16 // the router must resend the message later; never reported to publishers
+	ReasonUnwanted Reason = 17 // nobody would consume a message from a broker; reported only to broker rules
+	// The Stamp of a forwarded message is older than the source's known state, but the message is not a known duplicate.
+	ReasonStale       Reason = 18
+	ReasonOriginsFull Reason = 19 // the shard has no memory left to deduplicate a forwarded message
 )
 
 var reasonNames = [...]string{

@@ -10,17 +10,17 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 )
 
-// RetentionOwner owns the hidden subscriptions that retain messages for replay. There is one for each rule with
-// retain-age or retain-bytes, named by the rule's pattern. It has no consumer, so its backlog is the history. No user
-// name begins with $.
+// RetentionOwner owns the hidden subscriptions that retain messages for replay. Each rule with retain-age or retain-bytes has
+// such a subscription, which is named after the rule's pattern. The subscription has no consumer, so its backlog is the history.
+// The owner's name cannot collide, because no user name begins with $.
 const RetentionOwner = "$retention"
 
-// ReaderPrefix begins the name of the subscription that a non-durable link with a start position gets for its lifetime.
-// No other subscription may have such a name.
+// ReaderPrefix begins the name of a reader's subscription. A reader is a non-durable link with a start position, and gets a
+// subscription for the lifetime of the link. No other subscription may have such a name.
 const ReaderPrefix = "$replay-"
 
-// IsReaderName reports whether a subscription's name marks it as that of a non-durable reader. A name that is made from
-// a container-id and a link name has a slash.
+// IsReaderName reports whether name belongs to a reader's subscription; see ReaderPrefix. A name with a slash is not a reader's
+// name, but was built from a container-id and a link name.
 func IsReaderName(name string) bool {
 	return strings.HasPrefix(name, ReaderPrefix) && !strings.Contains(name, "/")
 }
@@ -46,7 +46,7 @@ func (r *Rule) Retention() (Limits, bool) {
 	return l, r.RetainAgeMS != 0 || r.RetainBytes != 0
 }
 
-// Retentions returns the limits of each history, by the pattern of its rule.
+// Retentions returns the limits of each history, keyed by the rule's pattern.
 func (p *Policy) Retentions() map[string]Limits {
 	all := map[string]Limits{}
 	for i := range p.Rules {
@@ -82,8 +82,8 @@ func (p *Policy) checkRetention() error {
 	return nil
 }
 
-// Start is the position at which a subscription starts, or to which it seeks. At most one field is set. The zero value
-// is "latest": after the last stored message.
+// Start is the position at which a subscription starts, or the target of a seek. At most one field is set. The zero value means
+// "latest", which is the position after the last stored message.
 type Start struct {
 	Earliest bool          // the oldest retained message
 	Seq      uint64        // the first message with at least this sequence number

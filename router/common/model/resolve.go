@@ -6,7 +6,8 @@ import (
 	"strings"
 )
 
-// maxInFlight caps max-in-flight regardless of policy. A link's router reports all its deliveries to each new leader.
+// maxInFlight caps max-in-flight regardless of the policy, because a router must report all in-flight deliveries of a link to
+// each new leader.
 const maxInFlight = 1_000_000
 
 // BuiltinRule returns the values that apply where neither a rule nor the policy's default sets a field.
@@ -25,7 +26,8 @@ func BuiltinRule() Rule {
 
 var builtin = BuiltinRule()
 
-// WithoutBuiltinLimits returns r with the limits unset that equal the built-in ones, for comparing two policies.
+// WithoutBuiltinLimits returns r with every default and cap cleared that equals the built-in value. Use it to compare two
+// policies.
 func (r Rule) WithoutBuiltinLimits() Rule {
 	for _, f := range limitFields {
 		if v := f.At(&r.Defaults); *v == f.Default {
@@ -59,15 +61,16 @@ func (p *Policy) Resolve(address string, requested Limits) (effective Limits, ad
 	return p.resolve(address, requested, &builtin)
 }
 
-// ResolveQueue is Resolve for the queue at address.
+// ResolveQueue is like Resolve for the queue at address, and takes the built-in values from BuiltinQueueRule.
 func (p *Policy) ResolveQueue(address string, requested Limits) (effective Limits, adjusted []Adjustment) {
 	return p.resolve(address, requested, new(p.BuiltinQueueRule(address)))
 }
 
-// ResolveBoundQueue is ResolveQueue for a queue that is bound to exchanges. bindings is the list of its addresses and patterns.
+// ResolveBoundQueue is like ResolveQueue for a queue that is bound to exchanges. bindings is the queue's list of addresses and
+// patterns.
 //
-// The overflow mode is that of a subscription on the bindings. With a queue's default, reject, any user who may read an
-// exchange could stop it for all others (G15).
+// The overflow mode is resolved as for a subscription on bindings. If the queue got the default for queues, which is reject, then
+// any user who may read an exchange could block the exchange for all other users by letting a queue fill up (G15).
 func (p *Policy) ResolveBoundQueue(address, bindings string, requested Limits) (effective Limits, adjusted []Adjustment) {
 	asSubscription, refusedMode := p.Resolve(bindings, Limits{Overflow: requested.Overflow})
 	requested.Overflow = OverflowUnset
@@ -76,11 +79,11 @@ func (p *Policy) ResolveBoundQueue(address, bindings string, requested Limits) (
 	return effective, append(adjusted, refusedMode...)
 }
 
-// BuiltinQueueRule is BuiltinRule for the queue at address. A queue holds work, so by default it drops none.
+// BuiltinQueueRule is like BuiltinRule for the queue at address. A queue holds work, so by default a queue drops no messages.
 func (p *Policy) BuiltinQueueRule(address string) Rule {
 	r := builtin
 	r.Defaults.MaxAgeMS = Unlimited
-	// A dead-letter queue keeps drop-oldest, so that an unread one does not stop its sources.
+	// A dead-letter queue keeps drop-oldest, so that a dead-letter queue without consumers does not block its sources.
 	if !p.IsDeadLetterAddress(address) {
 		r.Defaults.Overflow = OverflowReject
 	}
@@ -130,7 +133,7 @@ func rulesToChange(address string) string {
 	return fmt.Sprintf("a rule for %.200q", address)
 }
 
-// capRemedy tells an operator how to raise the cap that holds the named limit at the value granted.
+// capRemedy returns advice for an operator on how to raise the cap that has lowered the named limit to granted.
 func capRemedy(name string, granted uint64) string {
 	if name == "max-in-flight" && granted == maxInFlight {
 		return "no policy can raise this cap"
@@ -138,7 +141,7 @@ func capRemedy(name string, granted uint64) string {
 	return fmt.Sprintf("to allow more, raise %s in the policy for the address (`posthouse apply`)", name)
 }
 
-// LoweredRequest describes a limit for which a subscription has less than was requested, because of a cap.
+// LoweredRequest describes a limit that a cap has lowered below the value requested for a subscription.
 type LoweredRequest struct {
 	Limit     string // the limit's name
 	Requested string
@@ -150,7 +153,7 @@ func (r LoweredRequest) String() string {
 	return fmt.Sprintf("a cap lowers %s from the requested %s to %s; %s", r.Limit, r.Requested, r.Granted, r.Remedy)
 }
 
-// LoweredRequests compares the limits that were requested for a subscription with the effective limits that it was granted.
+// LoweredRequests compares a subscription's requested limits with the effective limits, and returns the limits that were lowered.
 func LoweredRequests(requested, granted Limits) (lowered []LoweredRequest) {
 	for _, f := range limitFields {
 		if *f.At(&requested) <= *f.At(&granted) {
@@ -158,7 +161,7 @@ func LoweredRequests(requested, granted Limits) (lowered []LoweredRequest) {
 		}
 		remedy := capRemedy(f.Name, *f.At(&granted))
 		if f.Name == "max-bytes" {
-			// This is the only limit that a user's caps can lower too.
+			// max-bytes is the only limit that a user's caps can also lower.
 			remedy += ", or the user's total max-bytes under users"
 		}
 		lowered = append(lowered, LoweredRequest{f.Name, f.Get(&requested), f.Get(&granted), remedy})
@@ -166,14 +169,15 @@ func LoweredRequests(requested, granted Limits) (lowered []LoweredRequest) {
 	return lowered
 }
 
-// capsOf returns the caps that apply under a rule. fallback supplies those that the operator has not set.
+// capsOf returns the caps that apply under a rule. fallback supplies the caps that the operator has not set.
 func (p *Policy) capsOf(rule *Rule, fallback Limits) Limits {
 	caps := rule.Caps.Or(p.Default.Caps).Or(fallback)
 	caps.MaxInFlight = min(caps.MaxInFlight, maxInFlight)
 	return caps
 }
 
-// RaisedTo returns the built-in caps l, each at least as high as the operator's default (G18).
+// RaisedTo returns the built-in caps l, with each cap raised to at least the operator's default, so that a built-in cap never
+// lowers a value that the operator has set (G18).
 func (l Limits) RaisedTo(defaults Limits) Limits {
 	for _, f := range limitFields {
 		if f.HasCap() {
@@ -194,13 +198,14 @@ func (r *Rule) checkDefaults() error {
 	return nil
 }
 
-// LoweredDefaults describes each default of the operator that a cap lowers. One of the two is inherited, or the cap is fixed.
+// LoweredDefaults describes each default that the operator has set and that a cap lowers. checkDefaults refuses such a pair
+// within one rule, so either the default or the cap is inherited, or the cap is the fixed maxInFlight.
 func (p *Policy) LoweredDefaults() (lowered []string) {
 	for _, rule := range append([]Rule{p.Default}, p.Rules...) {
 		chosen := rule.Defaults.Or(p.Default.Defaults)
 		caps := p.capsOf(&rule, builtin.Caps.RaisedTo(chosen))
 		for _, f := range limitFields {
-			// What a rule only inherits is reported once, for the default rule.
+			// If a rule inherits both the default and the cap, the pair is reported only once, for the default rule.
 			hasOwnValue := *f.At(&rule.Defaults) != 0 || *f.At(&rule.Caps) != 0
 			if f.HasCap() && hasOwnValue && *f.At(&chosen) > *f.At(&caps) {
 				lowered = append(lowered, fmt.Sprintf("%s: default-%s %s is lowered to %s, the cap that applies there",
@@ -213,8 +218,9 @@ func (p *Policy) LoweredDefaults() (lowered []string) {
 
 // limitsRule returns the rule that supplies the limits of a subscription on address.
 //
-// A list combines the rules of its elements. It gets the lowest caps, so that it evades none. It gets the loosest defaults,
-// so that the default of one address does not drop the messages of another.
+// For a list, limitsRule combines the rules of the elements. The list gets the lowest caps, so that a client cannot evade a cap
+// by using a list. The list gets the loosest defaults, so that the default of one address does not drop the messages of another
+// address.
 func (p *Policy) limitsRule(address string) *Rule {
 	if !IsList(address) {
 		return p.For(address)
@@ -234,18 +240,19 @@ func (p *Policy) limitsRule(address string) *Rule {
 	}
 	switch {
 	case modes[OverflowReject] && combined.AllowReject:
-		combined.Defaults.Overflow = OverflowReject // it drops nothing
+		combined.Defaults.Overflow = OverflowReject // the only mode that drops nothing
 	case len(modes) > 1:
 		combined.Defaults.Overflow = builtin.Defaults.Overflow
 	}
 	return combined
 }
 
-// relaxDefaults combines r's defaults with those of one more element of a list.
+// relaxDefaults merges the defaults of another list element into r.Defaults, and keeps the looser value of each limit.
 func (r *Rule) relaxDefaults(defaults Limits) {
 	for _, f := range limitFields {
 		value := *f.At(&defaults)
-		// Pacing drops nothing, so a chosen value such as max-active-consumers: 1 need not compete with the built-in one.
+		// A limit that only affects timing drops nothing. For such a limit, an explicit value such as max-active-consumers: 1
+		// wins over another element's built-in default.
 		if !f.onlyAffectsTiming {
 			value = cmp.Or(value, f.Default)
 		}
@@ -254,20 +261,21 @@ func (r *Rule) relaxDefaults(defaults Limits) {
 		case f.onlyAffectsTiming:
 			*combined = max(*combined, value)
 		case *combined == 0 || f.IsStricter(*combined, value):
-			// A switch that drops messages, such as last-value, stays on only if it is on for every element.
+			// A switch that drops messages, such as last-value, stays on only if every element turns the switch on.
 			*combined = value
 		}
 	}
 }
 
-// lowerCaps combines r's caps with those of one more element of a list.
+// lowerCaps merges the caps of another list element into r.Caps, and keeps the lower value of each cap.
 func (r *Rule) lowerCaps(caps Limits) {
 	for _, f := range limitFields {
 		*f.At(&r.Caps) = min(cmp.Or(*f.At(&r.Caps), Unlimited), *f.At(&caps))
 	}
 }
 
-// applyDefaultBackoff gives l the built-in redelivery delays for max-deliveries, except where someone has chosen others.
+// applyDefaultBackoff gives l the built-in redelivery delays for a subscription with max-deliveries. A delay that is set in
+// chosen, by the request or by the policy, takes precedence.
 func (l *Limits) applyDefaultBackoff(chosen, caps Limits) {
 	l.MaxRedeliveryDelayMS = cmp.Or(chosen.MaxRedeliveryDelayMS, maxLimitedDelayMS)
 	if chosen.RedeliveryDelayMS == 0 {

@@ -12,7 +12,7 @@ import (
 
 // Counts, sizes and durations have the same syntax everywhere: in configuration, flags, the admin API and link properties.
 
-// grouped matches a number with commas between its thousands. It does not match a decimal comma, as in 1,5 or 0,500.
+// grouped matches a number with commas as thousands separators, but not a number with a decimal comma, such as 1,5 or 0,500.
 var grouped = regexp.MustCompile(`^[1-9]\d{0,2}(,\d{3})+(\.\d+)?$`)
 
 // ungroup removes the separators from a number such as 50,000 or 50_000.
@@ -32,13 +32,14 @@ func ParseCount(s string) (uint64, error) {
 	return uint64(n), nil
 }
 
-// durationParts splits a duration into weeks, days and a remainder. The bounds on the digits keep the sum of days small.
+// durationParts splits a duration into weeks, days and a remainder. The number of digits is limited, so that the total number of
+// days cannot overflow.
 var durationParts = regexp.MustCompile(`^(?:(\d{1,6})w)?(?:(\d{1,6})d)?(.*)$`)
 
 var spaceAfterUnit = regexp.MustCompile(`([a-z]) (\d)`)
 
-// ParseDuration is like time.ParseDuration, but also accepts leading weeks and days (1w, 7d, 1d12h) and a space between
-// the parts (3h 20m). It rejects negative values.
+// ParseDuration is like time.ParseDuration, but also accepts leading weeks and days (1w, 7d, 1d12h) and a space between the parts
+// (3h 20m). A negative duration is an error.
 func ParseDuration(s string) (time.Duration, error) {
 	parts := durationParts.FindStringSubmatch(spaceAfterUnit.ReplaceAllString(s, "$1$2"))
 	if s == "" || parts == nil {
@@ -103,7 +104,7 @@ func FormatDuration(d time.Duration) string {
 	return d.String()
 }
 
-// formatSize is the exact inverse of ParseSize; it never rounds.
+// formatSize is the exact inverse of ParseSize, and never rounds.
 func formatSize(n uint64) string {
 	for i, suffix := range []string{"TiB", "GiB", "MiB", "KiB"} {
 		if unit := uint64(1) << (10 * (4 - i)); n >= unit && n%unit == 0 {
@@ -172,7 +173,7 @@ func (u Unit) Parse(s string) (uint64, error) {
 	return ParseCount(s)
 }
 
-// parseSwitch also accepts true and false, into which YAML tools convert on and off.
+// parseSwitch parses on or off. It also accepts true and false, because YAML tools convert on and off to booleans.
 func parseSwitch(s string) (uint64, error) {
 	switch s {
 	case "on", "true":

@@ -9,12 +9,13 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 )
 
-// QueueOwner owns all queues. It is not a user.
+// QueueOwner is the owner of all queues, and is not a real user.
 const QueueOwner = "$operator"
 
-// UserPolicy is the part of a Policy that caps what each user holds.
+// UserPolicy is the part of a Policy that caps each user's resources.
 type UserPolicy struct {
-	// DefaultUser applies to users without an entry in Users, and supplies the caps that an entry leaves unset.
+	// Users holds the caps of individual users. DefaultUser applies to users without an entry in Users, and supplies the caps
+	// that an entry leaves unset.
 	Users       []UserRule
 	DefaultUser UserCaps
 
@@ -27,7 +28,7 @@ type UserRule struct {
 	UserCaps
 }
 
-// UserCaps bounds what one user holds. As in Limits, 0 is unset and Unlimited turns a cap off.
+// UserCaps bounds one user's resources. As in Limits, 0 means unset, and Unlimited turns a cap off.
 type UserCaps struct {
 	MaxSubscriptions uint64
 	MaxBytes         uint64 // the sum of the subscriptions' max-bytes limits
@@ -42,7 +43,7 @@ type UserField struct {
 	Name   string
 	Usage  string
 	unit   Unit
-	number protowire.Number // in the binary encoding; never reuse one
+	number protowire.Number // the field number in the binary encoding; never reuse a number
 	at     func(*UserCaps) *uint64
 }
 
@@ -55,13 +56,13 @@ var userFields = []UserField{
 	{"max-publish-rate", "messages per second that a user publishes at each node", Count, 7, func(c *UserCaps) *uint64 { return &c.MaxPublishRate }},
 }
 
-// UserFields returns the table of user caps. The caller must not modify it.
+// UserFields returns the table of user caps. The caller must not modify the table.
 func UserFields() []UserField { return userFields }
 
-// Get returns the cap in the form that Set parses, or "" if it is unset.
+// Get returns the cap in the form that Set parses, or "" if the cap is unset.
 func (f *UserField) Get(c *UserCaps) string { return f.unit.FormatLimit(*f.at(c)) }
 
-// Set parses text, a positive quantity or "none", and stores it in c.
+// Set parses text, which is a positive quantity or "none", and stores the value in c.
 func (f *UserField) Set(c *UserCaps, text string) error {
 	return f.unit.parseLimit(f.at(c), text, true)
 }

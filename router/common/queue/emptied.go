@@ -1,6 +1,6 @@
 package queue
 
-// Emptied returns s with length zero, after clearing it so that its array holds no references.
+// Emptied clears s, so that the backing array holds no references, and returns s with length zero.
 func Emptied[T any](s []T) []T {
 	clear(s)
 	return s[:0]

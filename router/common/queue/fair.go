@@ -1,9 +1,9 @@
 package queue
 
-// Fair is a queue whose keys take turns. The elements of one key are in FIFO order.
-// The zero value is ready for use.
+// Fair is a queue that serves its keys round-robin, and the elements of each key in FIFO order. For example, after a1, a2 and a3
+// are pushed for key a, and then b1 for key b, Pop returns a1, b1, a2, a3. The zero value is ready for use.
 type Fair[K comparable, V any] struct {
-	keys   Ring[K] // those with elements, in the order of their turns
+	keys   Ring[K] // the keys that have elements, in round-robin order
 	values map[K][]V
 }
 
@@ -26,7 +26,7 @@ func (q *Fair[K, V]) Pop() V {
 	key := q.keys.Pop()
 	values := q.values[key]
 	oldest := values[0]
-	clear(values[:1]) // the array outlives the element
+	clear(values[:1]) // so that the backing array does not keep the element alive
 	if len(values) == 1 {
 		delete(q.values, key)
 	} else {

@@ -2,14 +2,14 @@ package queue
 
 import "slices"
 
-// FIFO is a queue whose elements form one slice. Unlike a [Ring], it does not shrink while it drains, so repeated bursts
-// allocate nothing. The zero value is ready for use.
+// FIFO is a queue whose elements form one contiguous slice. Unlike a [Ring], a FIFO does not shrink while draining, so repeated
+// bursts allocate nothing. The zero value is ready for use.
 type FIFO[T any] struct {
 	items []T
 	head  int // items[:head] have been removed, and are zero
 }
 
-// maxIdleCapacity is the largest array that Pop keeps for an empty queue.
+// maxIdleCapacity is the capacity, in elements, of the largest array that Pop keeps when the queue becomes empty.
 const maxIdleCapacity = 2048
 
 // Len returns the number of elements.
@@ -24,14 +24,15 @@ func (q *FIFO[T]) Front() T { return q.items[q.head] }
 // Push appends v.
 func (q *FIFO[T]) Push(v T) {
 	if q.head > len(q.items)/2 && len(q.items) == cap(q.items) {
-		// Most of the array is unused. Compacting only then keeps the cost per element constant.
+		// Compact instead of growing. Compacting only when most of the array is unused keeps the amortized cost per element
+		// constant.
 		q.items = slices.Delete(q.items, 0, q.head)
 		q.head = 0
 	}
 	q.items = append(q.items, v)
 }
 
-// Insert adds v at index i of All.
+// Insert adds v at index i of the slice that All returns.
 func (q *FIFO[T]) Insert(i int, v T) {
 	if i == 0 && q.head > 0 {
 		// There is room before the head, so nothing has to move.
@@ -45,7 +46,8 @@ func (q *FIFO[T]) Insert(i int, v T) {
 	all[i] = v
 }
 
-// Pop removes and returns the oldest element, and frees a large array with the last one. The queue must not be empty.
+// Pop removes and returns the oldest element. When the queue becomes empty, Pop frees an array larger than maxIdleCapacity. The
+// queue must not be empty.
 func (q *FIFO[T]) Pop() T {
 	v := q.Front()
 	q.Advance()
@@ -55,7 +57,7 @@ func (q *FIFO[T]) Pop() T {
 	return v
 }
 
-// Advance removes the oldest element, and keeps the array whatever its size. The queue must not be empty.
+// Advance removes the oldest element. Unlike Pop, Advance never frees the array. The queue must not be empty.
 func (q *FIFO[T]) Advance() {
 	var zero T
 	q.items[q.head] = zero

@@ -1,13 +1,13 @@
-// Package queue has the containers in which routers and waypoints queue work. None keeps a reference to an
-// element that has left it, so a payload is garbage as soon as it is processed.
+// Package queue provides the containers in which routers and waypoints queue work. No container keeps a reference to a removed
+// element, so a payload can be garbage collected as soon as it has been processed.
 package queue
 
 import "sort"
 
-// Ring is a FIFO queue with access by index; index 0 is the oldest element. Its buffer grows and shrinks as needed.
-// The zero value is ready for use.
+// Ring is a FIFO queue with access by index, where index 0 is the oldest element. The buffer grows and shrinks as needed. The
+// zero value is ready for use.
 type Ring[T any] struct {
-	buf   []T // its length is zero or a power of two
+	buf   []T // len(buf) is zero or a power of two
 	start int
 	n     int
 }
@@ -37,7 +37,7 @@ func (q *Ring[T]) Pop() T {
 	*q.At(0) = zero
 	q.start = (q.start + 1) & (len(q.buf) - 1)
 	q.n--
-	// Shrinking at a quarter, not at half, keeps alternating pushes and pops from resizing each time.
+	// Shrink when the buffer is a quarter full. At half full, alternating pushes and pops would resize the buffer every time.
 	if len(q.buf) > minRingSize && q.n <= len(q.buf)/4 {
 		q.resize(len(q.buf) / 2)
 	}
@@ -53,7 +53,8 @@ func (q *Ring[T]) resize(size int) {
 	q.start = 0
 }
 
-// Search returns the first index that satisfies f, or the length if there is none. f must be monotonic.
+// Search returns the first index whose element satisfies f, or Len if there is no such element. As in sort.Search, f must be
+// monotonic.
 func (q *Ring[T]) Search(f func(*T) bool) int {
 	return sort.Search(q.n, func(i int) bool { return f(q.At(i)) })
 }

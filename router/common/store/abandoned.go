@@ -6,12 +6,15 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// annotationAbandoned marks the outcome of Abandoned. As an annotation it also crosses an edge's uplink.
+// annotationAbandoned marks the outcome that Abandoned returns. The mark is an annotation, so that it also crosses an edge's
+// uplink.
 const annotationAbandoned amqp.Symbol = amqp.ReservedPrefix + "abandoned"
 
-// Abandoned returns the outcome for the delivery that a client was presumably processing when it ended or lost its link.
-// With max-deliveries, the store counts it as a failure only if the link has no other unsettled delivery. So it must be
-// reported before the outcomes of those.
+// Abandoned returns the outcome for the delivery that a client was presumably processing when the client's link ended or was
+// lost.
+//
+// With max-deliveries, the store counts this outcome as a failure only if the link has no other unsettled delivery. The router
+// must therefore report this outcome before the outcomes of the link's other deliveries.
 func Abandoned(defaultOutcome amqp.DeliveryState) amqp.Modified {
 	byDefault, _ := defaultOutcome.(amqp.Modified)
 	annotations := map[amqp.Symbol]any{annotationAbandoned: true}

@@ -9,10 +9,11 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// GapReport tells a subscriber about messages that its subscription has dropped. The count for model.CausePartitioned is an
-// upper bound.
+// GapReport informs a subscriber of messages that the subscription has dropped. The count for model.CausePartitioned is an upper
+// bound.
 type GapReport struct {
-	// Gap.Total includes the partition loss.
+	// Gap.Total includes the partition loss, which is the number of publishes that bypassed the subscription at partitioned
+	// routers.
 	model.Gap
 	// Mark identifies the report.
 	Mark    GapMark
@@ -59,26 +60,27 @@ func (g *GapReport) Annotation() amqp.Map {
 
 // GapMark says which drops a GapReport covers.
 type GapMark struct {
-	Subscription uint64 // the store's ID
+	Subscription uint64 // the store's ID for the subscription
 	GapSpan
-	Partitioned uint64 // the partition loss through this report; 0 if it has none
+	Partitioned uint64 // the total partition loss up to this report; 0 if the report has no partition loss
 }
 
-// GapSpan is the gap versions above After, through Through; see model.Gap.
+// GapSpan is the gap versions in (After, Through]; see model.Gap.
 type GapSpan struct{ After, Through uint64 }
 
-// maxGapSpans bounds ReportedGaps.Spans. Spans that touch are joined, so only a link that shares its subscription has many.
+// maxGapSpans is the maximum length of ReportedGaps.Spans. Adjacent spans are merged, so only a link on a shared subscription has
+// many spans.
 const maxGapSpans = 256
 
-// ReportedGaps remembers which drops have been reported on a link, so that each is reported once (G6). When it is full it
-// forgets the oldest, which can at worst be reported again.
+// ReportedGaps remembers which drops have been reported on a link, so that each drop is reported once (G6). Beyond maxGapSpans,
+// the oldest span is evicted. At worst, the drops in that span are reported again.
 type ReportedGaps struct {
 	Subscription uint64
-	Spans        []GapSpan // in order; no two touch
+	Spans        []GapSpan // sorted; no two spans are adjacent or overlap
 	Partitioned  uint64
 }
 
-// Add records a report. One for another subscription replaces all earlier ones.
+// Add records a report. A report for a different subscription replaces all earlier reports.
 func (r *ReportedGaps) Add(m GapMark) {
 	if m.Subscription != r.Subscription {
 		*r = ReportedGaps{Subscription: m.Subscription}
@@ -97,7 +99,7 @@ func (r *ReportedGaps) Add(m GapMark) {
 	r.replace(first, end, joined)
 }
 
-// Remove undoes Add for the span of a report that the client has not got.
+// Remove undoes Add for the span of a report that did not reach the client.
 func (r *ReportedGaps) Remove(span GapSpan) {
 	i := slices.IndexFunc(r.Spans, func(s GapSpan) bool { return s.After <= span.After && span.Through <= s.Through })
 	if i < 0 || span.After >= span.Through {
@@ -128,7 +130,7 @@ func (r *ReportedGaps) UnreportedParts(span GapSpan) (parts []GapSpan) {
 	return parts
 }
 
-// Unreported returns how many of the versions above after, through through, have not been reported.
+// Unreported returns how many of the versions in (after, through] have not been reported.
 func (r *ReportedGaps) Unreported(after, through uint64) uint64 {
 	n := through - after
 	for _, s := range r.Spans {

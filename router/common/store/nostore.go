@@ -7,8 +7,8 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// NoStore is the Store of a router that has none. Every publish is Direct, every address has the default policy, and
-// queues and durable subscriptions are refused.
+// NoStore is the Store of a router without storage. Every publish is Direct, every address has the default policy, and queues and
+// durable subscriptions are refused.
 type NoStore struct{}
 
 var errNoQueues = amqp.Errorf(amqp.ErrCondNotImplemented, "queues need a waypoint, and this router has none")

@@ -6,14 +6,14 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// PolicyView answers the router's questions about an address from a policy alone. A waypoint's store builds on it, and an
-// edge router uses it with the policy that its interior router has sent. The methods are documented in Store.
+// PolicyView implements the Store methods that need only a policy. A waypoint's store builds on PolicyView, and an edge router
+// uses PolicyView with the policy from its interior router. The methods are documented in Store.
 type PolicyView struct{ *model.Policy }
 
 // Unrouted implements Store.Unrouted.
 func (p PolicyView) Unrouted(address string) Unrouted {
 	chosen := p.For(address).Unrouted
-	isExchangeDefault := chosen == "" && strings.HasPrefix(address, model.ExchangePrefix) // as at RabbitMQ
+	isExchangeDefault := chosen == "" && strings.HasPrefix(address, model.ExchangePrefix) // as in RabbitMQ
 	if chosen == model.UnroutedRelease || isExchangeDefault {
 		return UnroutedRelease
 	}
@@ -30,10 +30,10 @@ func (p PolicyView) RejectsInOutage(address string) bool {
 	return p.For(address).Outage == model.OutageReject
 }
 
-// Distribution implements Store.Distribution, except that it does not know auto-created queues.
+// Distribution implements Store.Distribution, but does not know about auto-created queues.
 func (p PolicyView) Distribution(address string) Distribution {
 	switch rule := p.For(address); {
-	case model.IsPattern(address): // the rule is about the addresses that it matches
+	case model.IsPattern(address): // The rule applies to the matching addresses, and not to the pattern itself.
 	case rule.IsQueue():
 		return Queue
 	case rule.Distribution == model.Closest:
@@ -50,7 +50,8 @@ func (p PolicyView) Deduplication(address string) Deduplication {
 	return Deduplication{All: rule.Deduplicate == model.DeduplicateContainer, Window: rule.DedupWindow()}
 }
 
-// RejectsIsolated reports whether a disconnected edge rejects publishes to address instead of delivering them to its own clients.
+// RejectsIsolated reports whether a disconnected edge rejects publishes to address, instead of delivering the messages to local
+// clients.
 func (p PolicyView) RejectsIsolated(address string) bool {
 	return p.For(address).Isolated == model.IsolatedRefuse
 }

@@ -12,10 +12,10 @@ import (
 type AdmissionKind uint8
 
 const (
-	Direct  AdmissionKind = iota // nothing stores the message; deliver it to live subscribers only
-	Durable                      // pass it to Store.Publish
-	Wait                         // hold it, without granting credit, until Store.OnAdmissionChange fires
-	Reject                       // reject it, and deliver it to no subscriber
+	Direct  AdmissionKind = iota // do not store the message; deliver to live subscribers only
+	Durable                      // pass the message to Store.Publish
+	Wait                         // hold the message, without granting credit, until Store.OnAdmissionChange fires
+	Reject                       // reject the message, and deliver to no subscriber
 )
 
 func (k AdmissionKind) String() string { return [...]string{"direct", "durable", "wait", "reject"}[k] }
@@ -23,35 +23,38 @@ func (k AdmissionKind) String() string { return [...]string{"direct", "durable",
 // Admission is the result of Store.Admit.
 type Admission struct {
 	Kind AdmissionKind
-	// Err is set with Reject, Timeout and Partitioned. It is shared and must not be modified.
+	// Err is set if Kind is Reject, or if Timeout or Partitioned is set. The error is shared, and must not be modified.
 	Err *amqp.Error
-	// Timeout, if set, is how long the publish may wait before it is rejected with Err.
+	// Timeout, if set, is how long the publish may wait before being rejected with Err.
 	Timeout time.Duration
-	// Partitioned reports that the store cannot reach the leader that it needs.
+	// Partitioned reports that the store cannot reach the leader that is needed for this address.
 	//
-	// With Direct, the address may have a durable subscription that the store does not know. The publish must be counted
-	// with Store.CountPartitioned if it has a live subscriber, and rejected with Err otherwise. While Timeout is set it
-	// waits instead, because the cluster may only be changing its leader.
+	// If Kind is Direct, the address may have a durable subscription that the store does not know about. If the message has a
+	// live subscriber, the router must count the publish with Store.CountPartitioned, and otherwise must reject the publish with
+	// Err. While Timeout is set, the publish waits instead, because the cluster may only be electing a new leader.
 	//
-	// With Durable, the publish will probably be rejected, so live subscribers must not get a copy yet.
+	// If Kind is Durable, the publish will probably be rejected, so live subscribers must not get a copy yet.
 	Partitioned bool
-	// Reconnecting reports, with Durable, that an edge has just lost its interior router, and takes the message for the sake
-	// of its own subscribers. A message that none of them selects must wait instead.
+	// Reconnecting is set, with Durable, when an edge has just lost its interior router, and admits the message only so that
+	// local subscribers get their copies. A message that no local subscriber selects must wait instead.
 	Reconnecting bool
 	// Queue reports, with Durable, that the address is a queue.
 	Queue bool
-	// MissingQueue reports, with Wait, that the policy declares a queue which does not exist. Store.AdmitQueue creates it.
+	// MissingQueue is set, with Wait, if the policy declares a queue that does not exist yet. Store.AdmitQueue creates the queue.
 	MissingQueue bool
-	// Check, if set with Durable, must be called with Publish.Client and the sections before the message's body. It returns
-	// an error if this message is rejected after all, because it matches the selector of a full subscription.
+	// Check may be set with Durable. The router must then call Check with Publish.Client and the sections before the message's
+	// body. Check returns an error if the message must be rejected after all, because the message matches the selector of a full
+	// subscription.
 	Check func(client selector.ClientHash, head *amqp.Sections) *amqp.Error
-	// Throttle, if set with Durable, names the publishers for which the admission is Wait.
+	// Throttle may be set with Durable. If Throttle.Holds returns true for a publisher, the router must treat the admission as
+	// Wait.
 	Throttle Throttle
 }
 
-// Throttle holds back publishers whose earlier messages are costly and wait for their turn.
+// Throttle identifies the publishers that must wait, because the shard's leader has deferred their earlier messages as too
+// costly; see model.ReasonDeferred.
 type Throttle interface {
-	// Holds takes Publish.User and Publish.Client.
+	// Holds reports whether the publisher with the given Publish.User and Publish.Client must wait.
 	Holds(user string, client selector.ClientHash) bool
 }
 
@@ -60,10 +63,10 @@ type Publish struct {
 	Address string
 	// Type is the type that the address must have. The store rejects a QueueType message if the queue is gone.
 	Type AddressType
-	// Payload is the encoded message without its delivery annotations. It must not be modified until Receipt is called.
+	// Payload is the encoded message without the delivery annotations. Payload must not be modified until Receipt is called.
 	Payload []byte
-	// Tail is set for a large message, whose Payload is only the head: at least all sections before the body. The store
-	// reads and closes it. A read error means that the publisher aborted the message, and Receipt is then not called.
+	// Tail is set for a large message. Payload is then only the head, which includes at least all sections before the body. The
+	// store reads and closes Tail. A read error means that the publisher aborted the message, and Receipt is then not called.
 	Tail    Tail
 	Receipt Receipt
 	// Key, if set, identifies the message for deduplication.
@@ -75,37 +78,40 @@ type Publish struct {
 	Client selector.ClientHash
 	// User is the publisher's user. It is empty for the system's own messages.
 	User string
-	// Admitted is set if Store.Admit has just admitted the message and the caller accounts for its memory. The store then
-	// does not reject it for lack of buffer space.
+	// Admitted is set if Store.Admit has just admitted the message, and the caller accounts for the message's memory. The store
+	// then does not reject the message for lack of buffer space.
 	Admitted bool
 	// Wait asks the store not to reject the message early if an outage begins. The store still bounds the wait.
 	Wait OutageWait
 	// TargetSub, if not zero, restricts the message to one of the address's subscriptions.
 	TargetSub uint64
-	// DeadLetterOf, if not zero, makes the message a dead letter of that subscription, which does not get it back.
+	// DeadLetterOf, if not zero, is the ID of the subscription that dead-lettered the message. That subscription does not get the
+	// message again.
 	DeadLetterOf uint64
 	// Cancel, if not nil, is closed when the caller stops waiting. The message is then not sent to a shard, or not resent.
 	Cancel <-chan struct{}
-	// DiscardUnmatched is, with BridgeUser, that of the model.BrokerRule. A message that is discarded counts as Committed.
+	// DiscardUnmatched is model.BrokerRule.DiscardUnmatched, and applies only if User is BridgeUser. A discarded message counts
+	// as Committed.
 	DiscardUnmatched bool
-	// HasReceiver reports, with BridgeUser, that a non-durable receiver may get the message. If no queue or lasting
-	// subscription does, the result is then Unmatched instead of Rejected, even if a history has stored a copy.
+	// HasReceiver reports that a non-durable receiver may get the message, and applies only if User is BridgeUser. If no queue or
+	// durable subscription gets the message, the result is then Unmatched instead of Rejected, even if a history has stored a
+	// copy.
 	HasReceiver bool
 }
 
-// BridgeUser is the Publish.User of a message that is still safe at an external broker. While every backlog that would store
-// such a message is full, it waits instead of causing a drop.
+// BridgeUser is the Publish.User of a message that an external broker still holds. While every backlog that would store such a
+// message is full, the message waits instead of causing a drop.
 const BridgeUser = model.BridgeUser
 
 // Tail is the streamed remainder of a large message.
 type Tail interface {
-	// Read is like io.Reader.Read but never blocks: it returns 0 and no error if nothing is available yet. io.EOF marks
-	// the end of the message, and any other error aborts it. Read may take connection locks.
+	// Read is like io.Reader.Read, but never blocks: if no data is available yet, Read returns 0 and a nil error. io.EOF marks
+	// the end of the message, and any other error aborts the message. Read may take connection locks.
 	Read(b []byte) (int, error)
-	// OnReadable sets the function that is called, on any goroutine, when data arrives after a Read that found none. Call
-	// it before the first Read.
+	// OnReadable sets the function that is called, on any goroutine, when data arrives after a Read that returned no data. Call
+	// OnReadable before the first Read.
 	OnReadable(func())
-	// Close discards the unread data. It may be called repeatedly, but not concurrently with Read.
+	// Close discards the unread data. Close may be called repeatedly, but not concurrently with Read.
 	Close()
 }
 
@@ -117,9 +123,9 @@ type ResultKind uint8
 
 const (
 	Committed ResultKind = iota + 1 // stored on a quorum of disks
-	Unmatched                       // no subscription selects it, so live subscribers decide the outcome
+	Unmatched                       // no subscription selects the message, so live subscribers decide the outcome
 	Rejected                        // not stored, and never will be
-	Unknown                         // may or may not be stored; the publisher must be told neither
+	Unknown                         // may or may not be stored; the publisher must get neither accepted nor rejected
 	Forwarded                       // not stored; Result.State is the outcome from subscribers beyond this edge
 )
 
@@ -131,31 +137,31 @@ func (k ResultKind) String() string {
 // Result is the result of Store.Publish.
 type Result struct {
 	Kind  ResultKind
-	Err   *amqp.Error        // with Rejected, and possibly with Unknown
-	State amqp.DeliveryState // with Forwarded
+	Err   *amqp.Error        // set with Rejected, and possibly with Unknown
+	State amqp.DeliveryState // set with Forwarded
 	// Exclusive reports, with Forwarded, that no local subscriber could take the message, so State is the publisher's outcome.
 	Exclusive bool
-	// Taken reports that a subscriber beyond this edge has taken the message, which ends its pacing.
+	// Taken reports that a subscriber beyond this edge has taken the message, so the router can stop pacing the message.
 	Taken bool
 }
 
 // Transaction is the stored part of a local transaction (AMQP part 4). Store.Commit has one of three results:
 //
-//   - Committed: every publish is stored for the subscriptions that select it, and every outcome is committed.
-//     Consumer.Settled reports those outcomes like any other.
-//   - Rejected: nothing has taken effect, and nothing will. The deliveries still need a Subscription.Outcome.
-//   - Unknown: all or nothing takes effect. The router must end the links of the deliveries without reporting outcomes
-//     for them; the store redelivers those that the transaction does not settle.
+//   - Committed: every publish is stored for the matching subscriptions, and every outcome is committed. Consumer.Settled reports
+//     these outcomes like any other outcome.
+//   - Rejected: nothing has taken effect, and nothing will. The router must still call Subscription.Outcome for the deliveries.
+//   - Unknown: either all of the transaction takes effect, or nothing does. The router must end the links of the deliveries
+//     without reporting outcomes. The store redelivers the messages that the transaction does not settle.
 type Transaction struct {
-	// Publishes were admitted as Durable, and are stored in order. They have no Receipt, TargetSub or Cancel. A Tail
-	// is complete and not empty, and the store closes it whatever the result.
+	// Publishes were admitted as Durable, and are stored in order. Receipt, TargetSub and Cancel are unset. Any Tail is complete
+	// and not empty, and the store closes the Tail whatever the result.
 	Publishes []Publish
 	Outcomes  []TransactionOutcome
 }
 
-// TransactionOutcome is the outcome of a stored delivery within a Transaction. The router has not passed it to
-// Subscription.Outcome, and has not detached the subscription. If the delivery no longer belongs to that link, the store
-// rejects the transaction. The link is never a browser.
+// TransactionOutcome is the outcome of a stored delivery within a Transaction. The router must not have passed the outcome to
+// Subscription.Outcome, or detached the subscription. If the delivery no longer belongs to the link, the store rejects the
+// transaction. The link is never a browser (SubscribeRequest.Browse).
 type TransactionOutcome struct {
 	Subscription Subscription
 	Handle       Handle

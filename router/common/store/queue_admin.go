@@ -7,35 +7,39 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// QueueAdmin manages queues and exchanges for AMQP clients. The caller checks the user's permissions on the address, and audits changes.
-// The methods retry across leader changes until ctx is done, and are safe for concurrent use. Those that change an exclusive
-// queue fail with amqp:resource-locked unless the request has its claim.
+// QueueAdmin manages queues and exchanges for AMQP clients. The caller checks the user's permissions on the address, and audits
+// changes.
+//
+// The methods retry across leader changes until ctx is done, and are safe for concurrent use. A method that changes an exclusive
+// queue fails with amqp:resource-locked unless QueueRequest.Claim is the queue's claim.
 type QueueAdmin interface {
-	// Declare creates a missing queue; choosing its limits requires q.AutoCreate. It never changes an existing queue, and
-	// fails with amqp:precondition-failed if the queue contradicts limits.
+	// Declare creates the queue if it is missing. Choosing the queue's limits requires q.AutoCreate. Declare never changes an
+	// existing queue, and fails with amqp:precondition-failed if the existing queue contradicts limits.
 	Declare(ctx context.Context, q QueueRequest, limits model.Limits) (QueueInfo, *amqp.Error)
 	// Get describes a queue, or fails with amqp:not-found.
 	Get(ctx context.Context, q QueueRequest) (QueueInfo, *amqp.Error)
-	// Purge drops the messages that are not in flight, and keeps them for redelivery within the queue's limits.
-	// The user must be allowed to receive from the queue's bindings. Only an operator may purge a paused queue.
+	// Purge drops the messages that are not in flight. The dropped messages stay recoverable within the queue's limits. The user
+	// must be allowed to receive from the queue's bindings. Only an operator may purge a paused queue.
 	Purge(ctx context.Context, q QueueRequest) (messages uint64, err *amqp.Error)
 	// Delete removes a queue and its messages. Only an operator may delete a queue that is paused, that an operator
 	// has configured, or that another user has created.
 	Delete(ctx context.Context, q QueueRequest) (messages uint64, err *amqp.Error)
-	// Release removes a queue if it has the request's claim, and returns how many messages it had.
+	// Release removes a queue if q.Claim is the queue's claim, and returns the number of messages that the queue had.
 	Release(ctx context.Context, q QueueRequest) (MessageCount, *amqp.Error)
 
-	// Exchange returns the type of an exchange, or fails with amqp:not-found. If create is not empty, it first creates a missing
-	// exchange with that type, and charges it to user.
+	// Exchange returns the type of an exchange, or fails with amqp:not-found. If create is not empty and the exchange is missing,
+	// Exchange first creates the exchange with that type, charged to user.
 	Exchange(ctx context.Context, name, user string, create model.ExchangeType) (model.ExchangeType, *amqp.Error)
-	// DeleteExchange removes an exchange and its bindings, if it exists. Only its creator or an operator may do that.
-	// It calls unbound for each queue that has lost bindings, with the queue's name and the size of its backlog.
+	// DeleteExchange removes an exchange, if present, and all bindings to the exchange. Only the exchange's creator or an
+	// operator may do so. For each queue that loses bindings, DeleteExchange calls unbound with the queue's name and backlog
+	// size.
 	DeleteExchange(ctx context.Context, name, user string, unbound func(queue string, backlog MessageCount)) *amqp.Error
-	// Bind adds a binding to a queue, and returns once every later message that it selects will be stored. The first binding
-	// needs a queue without messages and consumers. The user must be allowed to delete that queue, unless it is an operator's
-	// and has never had a message.
+	// Bind adds a binding to a queue. Once Bind returns, every new message that the binding selects will be stored.
+	//
+	// For the first binding, the queue must have no messages and no consumers. The user must also be allowed to delete the queue,
+	// unless the queue is an operator's and has never had a message.
 	Bind(ctx context.Context, q QueueRequest, b model.Binding) (BindingChange, *amqp.Error)
-	// Unbind removes a binding, if the queue has it. The messages that it has selected stay.
+	// Unbind removes a binding from the queue, if present. Messages that the binding has already selected stay in the queue.
 	Unbind(ctx context.Context, q QueueRequest, b model.Binding) (BindingChange, *amqp.Error)
 }
 
@@ -59,11 +63,11 @@ type BindingChange struct {
 	Messages uint64 // in the queue's backlog at the time of the change
 }
 
-// QueueInfo describes a queue. Its counts are 0 for a user who may not receive from the queue and its bindings.
+// QueueInfo describes a queue. The counts are 0 for a user who may not receive from the queue and its bindings.
 type QueueInfo struct {
-	Limits    model.Limits // those in force; 0 means no bound
+	Limits    model.Limits // the effective limits; 0 means no bound
 	Waiting   uint64       // messages that are not in flight
 	Consumers uint32
 	Exclusive bool
-	Created   bool // by this call of Declare
+	Created   bool // this call of Declare created the queue
 }

@@ -1,12 +1,12 @@
-// Package store defines the contract between a router and the storage behind its queues and durable subscriptions. The
-// router knows links and messages but stores nothing; a Store stores messages but knows no links.
+// Package store defines the contract between a router and the storage behind queues and durable subscriptions. The router handles
+// links and messages, but stores nothing. A Store stores messages, but knows nothing about links.
 //
-// For each incoming message the router calls Store.Admit, and passes a Durable one to Store.Publish. For each link on a
-// queue or durable subscription it calls Store.Subscribe, and then exchanges deliveries and outcomes through a Consumer
+// For each incoming message the router calls Store.Admit, and then Store.Publish if the admission is Durable. For each link on a
+// queue or durable subscription the router calls Store.Subscribe, and then exchanges deliveries and outcomes through a Consumer
 // and a Subscription.
 //
-// The store client implements Store with a replicated cluster. An edge router implements it with links to its
-// interior router. NoStore is for a router without either.
+// There are three implementations of Store. Package storeclient uses a replicated cluster, an edge router uses links to its
+// interior router, and NoStore serves a router that has neither.
 package store
 
 import (
@@ -16,52 +16,55 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// Store stores messages for queues and durable subscriptions. Its methods are safe for concurrent use and never block.
-// Unless stated otherwise, a method makes no callback before it returns.
+// Store stores messages for queues and durable subscriptions. All methods are safe for concurrent use, and never block. Unless
+// stated otherwise, a method invokes no callback before returning.
 //
 // The router calls each On method once, before any other method. The callbacks may run on any goroutine and must not block.
 type Store interface {
-	// Admit decides what to do with a publish to address. The router calls it for every message, and again for one that
+	// Admit decides what to do with a publish to address. The router calls Admit for every message, and again for a message that
 	// had to wait.
 	Admit(address string) Admission
-	// AdmitQueue is Admit for a message that must go to a queue. The message waits while the queue is being
-	// created, and is rejected if the address cannot be a queue. It never returns Direct.
+	// AdmitQueue is like Admit for a message that must go to a queue. The message waits while the queue is being created, and is
+	// rejected if the address cannot be a queue. The result is never Direct.
 	AdmitQueue(r QueueRequest) Admission
 	// OnAdmissionChange sets the callback for when Admit may decide differently about a waiting publish.
 	OnAdmissionChange(func())
-	// CountPartitioned records that a publish, admitted as Direct while the router has no quorum, reaches live subscribers
-	// without being stored. Durable subscriptions later report the count as a gap. Call it before delivering. If it
-	// returns false, the publish must wait and be admitted again.
+	// CountPartitioned records that a message reaches live subscribers without being stored, because the message was admitted as
+	// Direct while the router had no quorum. Durable subscriptions later report the count as a gap. The router calls
+	// CountPartitioned before delivering the message. If the result is false, the publish must wait and be admitted again.
 	CountPartitioned(address string) bool
-	// WatchPattern returns a function that reports whether a queue or a durable subscription now overlaps pattern. Histories,
-	// removed subscriptions and those named in except do not count. That function is not safe for concurrent use.
+	// WatchPattern returns a function that reports whether any queue or durable subscription currently overlaps pattern.
+	// Histories, removed subscriptions and the subscriptions named in except do not count. The returned function is not safe for
+	// concurrent use.
 	WatchPattern(pattern string, except []string) func() bool
 	// Publish stores a message admitted as Durable. Messages from one goroutine to one address are stored in order. The
 	// receipt may be called before Publish returns.
 	Publish(p Publish)
 
-	// Commit applies a transaction: after any crash or failover, all of it takes effect or none. It calls done once, in
-	// bounded time, from any goroutine, possibly before it returns. See Transaction for the results.
+	// Commit applies a transaction atomically, even across a crash or failover. done is called once, in bounded time, from any
+	// goroutine, and possibly before Commit returns. See Transaction for the results.
 	Commit(t Transaction, done func(Result))
 
-	// Subscribe attaches a link to a durable subscription, which it creates if necessary, or to a queue. The consumer's
-	// first callback is the response.
+	// Subscribe attaches a link to a queue or a durable subscription, and creates the subscription if necessary. The response is
+	// the first callback on c, either Consumer.Attached or Consumer.Refused.
 	Subscribe(r SubscribeRequest, c Consumer) Subscription
 
-	// ResolveQueue finds out whether an address is a queue although Distribution says Multicast. With AutoCreate set it
-	// auto-creates the queue, or fails. If it returns true, it calls done once, in bounded time, from any goroutine.
-	// If it returns false, which it does only without AutoCreate, Distribution is the answer.
+	// ResolveQueue finds out whether an address is a queue even though Distribution returns Multicast. If r.AutoCreate is set,
+	// ResolveQueue creates the queue or fails.
+	//
+	// If pending is true, done is called once, in bounded time, from any goroutine. If pending is false, the result of
+	// Distribution stands. pending is never false when r.AutoCreate is set.
 	ResolveQueue(r QueueRequest, done func(queue bool, err *amqp.Error)) (pending bool)
 	// OnQueue sets the callback for when an address has become a queue without a policy change.
 	OnQueue(func(address string))
 
-	// Pressure reports whether publishers to address should be warned or throttled. The router calls it when a publisher
-	// attaches and after OnPressure. Rejections come from Admit.
+	// Pressure reports whether publishers to address should be warned or throttled. The router calls Pressure when a publisher
+	// attaches, and after the OnPressure callback. Only Admit decides on rejections.
 	Pressure(address string) Pressure
 	// OnPressure sets the callback for when Pressure may have changed.
 	OnPressure(func())
 
-	// Unrouted returns the outcome of a publish that has no subscriber. The router calls it for each such message.
+	// Unrouted returns the outcome of a publish that has no subscriber. The router calls Unrouted for each such message.
 	Unrouted(address string) Unrouted
 	// EndToEnd reports whether publishers to address wait for the outcomes of its non-durable subscribers.
 	EndToEnd(address string) bool
@@ -72,35 +75,38 @@ type Store interface {
 	// Distribution returns which consumers get the messages to address. A Closest or Balanced address is never Durable,
 	// and a Queue is never Direct. A pattern is always Multicast.
 	Distribution(address string) Distribution
-	// Brokered returns the mode of the broker rules for which publishers to address wait, or "" if there are none.
+	// Brokered returns the mode of the address's direct broker rules, or "" if there are none. With a direct rule, publishers
+	// wait for the broker's outcome; see model.BrokerRule.Direct.
 	Brokered(address string) BrokerMode
 	// Deduplication returns which publishes to address need a Publish.Key.
 	Deduplication(address string) Deduplication
-	// Priority returns the priority, 0 to 9, of all messages to address in transit between nodes. ok is false if each
-	// message has its own.
+	// Priority returns the priority, 0 to 9, of all messages to address in transit between nodes. ok is false if each message
+	// keeps its own priority.
 	Priority(address string) (priority uint8, ok bool)
 	// Policies returns the encoded policy, which the router forwards to its edges.
 	Policies() []byte
 	// PolicyOrigin says where the policy and the list of queues come from.
 	PolicyOrigin() PolicyOrigin
 	// OnPolicy sets the callback for when the results of EndToEnd, RejectsInOutage, Distribution, Brokered, Deduplication,
-	// Priority, Policies or PolicyOrigin may have changed. The router caches them until then.
+	// Priority, Policies or PolicyOrigin may have changed. The router caches these results until the callback runs.
 	OnPolicy(func())
 
-	// PartitionedFor returns how long the store has been out of contact with its cluster, or 0 if it is in contact.
+	// PartitionedFor returns how long the store has been out of contact with the cluster, or 0 while the store is in contact.
 	PartitionedFor() time.Duration
 }
 
-// PolicyOrigin says how far a store's policy can be trusted. Once it is PolicyReceived, it stays so.
+// PolicyOrigin is the source of a store's policy, and so indicates how far the policy can be trusted. Once the origin is
+// PolicyReceived, it never changes.
 type PolicyOrigin uint8
 
 const (
-	PolicyReceived   PolicyOrigin = iota // from the cluster, since the node started
-	PolicyPersisted                      // from an earlier process
-	PolicyConfigured                     // from the node's configuration, which the cluster may never have had
+	PolicyReceived   PolicyOrigin = iota // received from the cluster since the node started
+	PolicyPersisted                      // saved by an earlier process
+	PolicyConfigured                     // from the node's configuration; the cluster may never have had this policy
 )
 
-// ErrQueueUnknown is the outage that a router reports if it knows no queue at an address, but has no lease to be sure.
+// ErrQueueUnknown is the outage error for when a router knows of no queue at an address, but cannot be sure that the queue is
+// missing because the router has no lease.
 var ErrQueueUnknown = &amqp.Error{
 	Condition: amqp.ErrCondInternalError, Info: map[amqp.Symbol]any{"reason": "no-quorum", "retry-after-ms": uint32(1000)},
 	Description: "cannot reach a quorum to find out whether the queue exists; try again",
@@ -109,14 +115,14 @@ var ErrQueueUnknown = &amqp.Error{
 // QueueRequest asks for the queue at an address.
 type QueueRequest struct {
 	Address string
-	// User is charged for the queue if the request creates it. It is empty if the system needs the queue.
+	// User is charged for the queue if the request creates the queue. User is empty for the system's own requests.
 	User string
-	// AutoCreate creates the queue even if the policy does not declare it.
+	// AutoCreate creates the queue even if no policy rule declares the queue.
 	AutoCreate bool
-	// Required says that a caller without AutoCreate cannot use a topic instead.
-	// An edge that gets no answer then reports an outage.
+	// Required means that a caller without AutoCreate cannot fall back to a topic. If an edge gets no answer to such a request,
+	// the edge reports an outage.
 	Required bool
-	// Claim is used only by QueueAdmin. It is nonzero for a queue that is, or is to be, exclusive to the caller's connection.
+	// Claim is used only by QueueAdmin. Claim is nonzero if the queue is, or is to become, exclusive to the caller's connection.
 	// No other declaration at this router has the same value.
 	Claim uint64
 }
@@ -128,7 +134,7 @@ const (
 	Multicast Distribution = iota // all subscribers
 	Closest                       // the nearest live consumer with credit, preferably on this node
 	Balanced                      // one live consumer, chosen by unsettled deliveries and distance
-	Queue                         // one consumer; the message is stored until there is one
+	Queue                         // one consumer; the message is stored until a consumer is available
 )
 
 // Anycast reports whether each message goes to a single live consumer and is never stored.
@@ -142,7 +148,8 @@ const (
 	AnyType AddressType = iota
 	QueueType
 	TopicType
-	// ExistingQueueType is a queue that must not be auto-created. Only an edge router's store sees it, in Publish.Type.
+	// ExistingQueueType is a queue that must not be auto-created. The value occurs only in the Publish.Type passed to an edge
+	// router's store.
 	ExistingQueueType
 )
 
@@ -156,7 +163,7 @@ const (
 
 // Deduplication selects the publishes that get a Publish.Key.
 type Deduplication struct {
-	All    bool // those of all links, not only of links that name their producer
+	All    bool // deduplicate on all links, and not only on links that name a producer
 	Window model.DedupWindow
 }
 
@@ -180,7 +187,7 @@ func (l PressureLevel) String() string {
 	return [...]string{"ok", "warn", "low", "full"}[min(l, PressureFull)]
 }
 
-// These aliases let the router's components do without package model.
+// These aliases let the router's components avoid importing package model.
 type (
 	BrokerMode  = model.BrokerMode
 	DedupKey    = model.DedupKey

@@ -12,75 +12,78 @@ import (
 // SubscribeRequest describes a link that attaches to a durable subscription or a queue.
 type SubscribeRequest struct {
 	Owner       string // the authenticated user
-	Remote      string // the client's network address, also behind an edge
+	Remote      string // the client's network address, even if the client is behind an edge
 	ContainerID string
 	LinkName    string
-	// Lookup is set for an attach with a null source, which finds an existing subscription but never creates one.
-	// It delivers nothing.
+	// Lookup is set for an attach with a null source. A lookup finds an existing subscription, but never creates a subscription
+	// or delivers messages.
 	Lookup bool
-	// Queue is set for an ordinary receiver on a queue. It shares the queue's subscription and leaves no state behind.
+	// Queue is set for an ordinary receiver on a queue. The link shares the queue's subscription, and leaves no state behind.
 	Queue bool
-	// Claim, with Queue, is the connection's claim on the queue, or 0. Only that connection may receive from an exclusive queue.
+	// Claim is the connection's claim on the queue, or 0, and applies only with Queue. Only the connection with the claim may
+	// receive from an exclusive queue.
 	Claim uint64
-	// Browse, with Queue, is set for a link that reads the messages that match its selector without consuming them.
+	// Browse is set, with Queue, for a link that reads the messages matching its selector, but does not consume the messages.
 	Browse bool
-	// Shared is set for a link that competes with others for the messages of its subscription. LinkName then counts only
-	// up to its first "|". Volatile is set if the subscription, shared or not, ends with its last link.
+	// Shared is set for a link that competes with other links for the subscription's messages. Only the part of LinkName before
+	// the first "|" is then significant. Volatile is set if the subscription, shared or not, ends when the last link ends.
 	Shared, Volatile bool
 	// Global is set if the subscription's name does not depend on ContainerID.
 	Global bool
 	// NoCreate refuses the link with amqp:unauthorized-access instead of creating or replacing a subscription.
 	NoCreate bool
-	// Reattach is set if an edge attaches again for a client whose link has stayed attached. If the subscription is gone,
-	// the link is refused with amqp:resource-deleted, because a new one would silently repeat or skip messages.
+	// Reattach is set if an edge attaches again on behalf of a client whose own link has stayed attached. If the subscription is
+	// gone, the link is refused with amqp:resource-deleted, because a new subscription would silently repeat or skip messages.
 	Reattach bool
-	// WaitsInOutage is set if the router repeats a request that is refused because of an outage, so it needs no timeout.
+	// WaitsInOutage is set if the router retries a request that is refused because of an outage, so the request needs no timeout.
 	WaitsInOutage bool
-	// ReportedGaps, with Reattach, is what the client's link has been told already.
+	// ReportedGaps holds the gaps that were already reported on the client's link, and applies only with Reattach.
 	ReportedGaps ReportedGaps
-	// EarlierLink names a link that this one may end in any case. An edge sets it to the SubscriptionInfo.Link of its previous
-	// attach, or to the InfoDisplaces of a refusal.
+	// EarlierLink names a link that the new link may displace even if HasLeft returns true. An edge sets EarlierLink to the
+	// SubscriptionInfo.Link of its previous attach, or to the InfoDisplaces value of a refusal.
 	EarlierLink string
-	// HasLeft reports whether the client has left, although the link may not be detached yet. The link then ends no other, and
-	// replaces no subscription: it is refused with InfoDisplaces. HasLeft may take connection locks, and may be nil.
+	// HasLeft reports whether the client has left, although the link may not be detached yet. If so, the request must not
+	// displace another link or replace a subscription, and is refused with InfoDisplaces instead. HasLeft may take connection
+	// locks, and may be nil.
 	HasLeft func() bool
-	// CheckAddress returns an error unless the link may look up, use or replace a subscription on an address that its source does
-	// not name. It may be called on any goroutine. If it is nil, any address is permitted.
+	// CheckAddress returns an error unless the link may look up, use or replace a subscription on an address that Source does not
+	// name. CheckAddress may be called on any goroutine. If CheckAddress is nil, any address is permitted.
 	CheckAddress func(address string) error
-	// Source is nil with Lookup. If it has no address, the link attaches to an existing subscription by name alone, and leaves
-	// its address, selector and lifetime as they are.
+	// Source is nil if Lookup is set. If Source has no address, the link attaches to an existing subscription by name alone, and
+	// the subscription's address, selector and lifetime stay unchanged.
 	Source     *amqp.Source
 	Properties map[amqp.Symbol]any
-	// Capabilities are the source capabilities that a Lookup desires, such as "shared" and "global".
+	// Capabilities are the source capabilities that a Lookup asks for, such as "shared" and "global".
 	Capabilities []amqp.Symbol
 	// MaxMessageSize is the largest message that the link accepts, in bytes; 0 means no limit.
 	MaxMessageSize uint64
-	// Memory is the router's message memory, as charged to the link's user. It may be nil.
+	// Memory is the router's message memory, as charged to the link's user. Memory may be nil.
 	Memory Memory
-	// UnsettledBound, if not nil, is shared with other links, and bounds their unsettled deliveries together.
+	// UnsettledBound, if not nil, bounds the total unsettled deliveries of all links that share the UnsettledBound.
 	UnsettledBound *UnsettledBound
-	// Progress returns a number that grows while the client reads. It may take connection locks, and may be nil.
+	// Progress returns a number that grows while the client reads. Progress may take connection locks, and may be nil.
 	Progress func() uint64
-	// Audit records that the link has deleted a durable subscription's backlog, or may have. It takes the arguments of
-	// slog.InfoContext, and blocks in a flood; see auth.Guard.AuditDeletion. It may be called on any goroutine, also
-	// after the link has ended, and may be nil.
+	// Audit records that the link has deleted, or may have deleted, a durable subscription's backlog. Audit takes the same
+	// arguments as slog.InfoContext, and blocks during a flood of deletions; see auth.Guard.AuditDeletion. Audit may be called on
+	// any goroutine, even after the link has ended, and may be nil.
 	Audit func(ctx context.Context, message string, attrs ...any)
 }
 
-// Memory lends a router's message memory to the store. The links of one user have equal values. No method blocks.
+// Memory lets the store allocate from a router's message memory. The Memory values of one user's links compare equal. No method
+// blocks.
 type Memory interface {
-	// User returns the user's name, which is empty without logins.
+	// User returns the user's name, which is empty if the router has no logins.
 	User() string
-	// Borrow takes n bytes, or returns false if the router cannot spare them.
+	// Borrow takes n bytes, or returns false if the router cannot spare that much.
 	Borrow(n int64) bool
-	// Charge takes n bytes that are needed whether or not the router can spare them.
+	// Charge takes n bytes unconditionally, even if the router cannot spare that much.
 	Charge(n int64)
 	// Release returns borrowed or charged bytes.
 	Release(n int64)
 }
 
-// UnsettledBound counts the unsettled deliveries of several links. While it is reached, a link gets a message only if it
-// has none unsettled. It is safe for concurrent use.
+// UnsettledBound counts the unsettled deliveries of several links. While Reached is true, a link gets a message only if the link
+// has no unsettled delivery. An UnsettledBound is safe for concurrent use.
 type UnsettledBound struct {
 	Max int64 // must not change after the first Add
 
@@ -88,7 +91,8 @@ type UnsettledBound struct {
 	reached atomic.Bool
 }
 
-// Add counts n deliveries, which may be negative, and reports whether that has changed Reached. b may be nil.
+// Add adds n, which may be negative, to the count of deliveries, and reports whether the result of Reached has changed. b may be
+// nil.
 func (b *UnsettledBound) Add(n int64) (changed bool) {
 	if b == nil {
 		return false
@@ -96,22 +100,24 @@ func (b *UnsettledBound) Add(n int64) (changed bool) {
 	switch count := b.count.Add(n); {
 	case count >= b.Max:
 		return b.reached.CompareAndSwap(false, true)
-	case count <= b.Max*3/4: // lower than Max, because each change revises the credit of all links
+	case count <= b.Max*3/4: // Use hysteresis, because each change of Reached revises the credit of all links.
 		return b.reached.CompareAndSwap(true, false)
 	}
 	return false
 }
 
-// Reached reports whether the count has reached Max, and has not fallen by a quarter since. b may be nil.
+// Reached reports whether the count has reached Max, and has not fallen to three quarters of Max since. For example, with a Max
+// of 1,000, Reached becomes true at 1,000 and false again at 750. b may be nil.
 func (b *UnsettledBound) Reached() bool { return b != nil && b.reached.Load() }
 
-// Competes reports whether the link is one of several that share the messages. Such a link is never stolen.
+// Competes reports whether the link shares the subscription's messages with other links. Such a link is never stolen.
 func (r *SubscribeRequest) Competes() bool { return r.Queue || r.Shared }
 
-// InfoDisplaces is a key in the Info of a refusal. Its value is the EarlierLink with which the request would succeed.
+// InfoDisplaces is a key in the Info of a refusal. The value is the SubscribeRequest.EarlierLink with which the request would
+// succeed.
 const InfoDisplaces = "displaces"
 
-// ClientHasLeft calls HasLeft, if that is set.
+// ClientHasLeft returns the result of HasLeft, or false if HasLeft is nil.
 func (r *SubscribeRequest) ClientHasLeft() bool { return r.HasLeft != nil && r.HasLeft() }
 
 // Handle identifies one delivery of a message.
@@ -121,25 +127,26 @@ type Handle struct {
 	Seq   uint64 // the message's position in the shard
 }
 
-// Delivery is a stored message on its way to a consumer.
+// Delivery is a stored message that the store passes to a consumer.
 type Delivery struct {
 	Handle Handle
-	// Address is where the message was published. It is empty unless the subscription has a pattern, or is to an exchange.
+	// Address is the address to which the message was published. Address is empty unless the subscription is to a pattern or an
+	// exchange.
 	Address string
 	// Time is when the message was stored, in Unix milliseconds on the cluster's clock.
 	Time    int64
 	Payload []byte // must not be modified
-	// Tail is set for a large message, and supplies the TailSize bytes that follow Payload. An outcome closes it.
+	// Tail is set for a large message, and supplies the TailSize bytes that follow Payload. Reporting an outcome closes Tail.
 	Tail     DeliveryTail
 	TailSize uint64
-	// Buffer, if set, must be released once Payload has left the router's memory; until then it limits further deliveries.
-	// Release may be called repeatedly and from any goroutine, including inside Consumer.Deliver.
+	// Buffer, if set, must be released once Payload has left the router's memory. Until then, the buffer limits further
+	// deliveries. Release may be called repeatedly and from any goroutine, including inside Consumer.Deliver.
 	Buffer interface{ Release() }
 	// Redelivered reports that the message may have been delivered before (first-acquirer=false).
 	Redelivered bool
 	// DeliveryCount is added to the delivery-count that the publisher set.
 	DeliveryCount uint32
-	// StoredAt is when a message with a time to live was stored, on this node's clock. It is zero for other messages.
+	// StoredAt is when a message with a time to live was stored, on this node's clock. StoredAt is zero for other messages.
 	StoredAt time.Time
 	// Gap, if set, reports dropped messages that no earlier delivery on this link has reported.
 	Gap *GapReport
@@ -147,12 +154,14 @@ type Delivery struct {
 	Stamp *model.Stamp
 	// Annotations, if set, is an encoded modified outcome with the message annotations from earlier attempts (AMQP 3.4.5).
 	Annotations []byte
-	// Encoded reports that Payload already reflects the fields above, and is sent as it is with message format Format.
+	// Encoded reports that Payload already reflects the fields above. Payload is then sent unchanged, with the message format
+	// Format.
 	Encoded bool
 	Format  uint32
-	// ArrivedAt is when the delivery reached this router. It is zero if the message cannot go to another consumer instead.
+	// ArrivedAt is when the delivery reached this router. ArrivedAt is zero if the message cannot go to another consumer instead.
 	ArrivedAt time.Time
-	// Stale is set by the router if another consumer may have got the message since. It is then sent as a redelivery.
+	// Stale is set by the router if another consumer may have received the message since ArrivedAt. The message is then sent as a
+	// redelivery.
 	Stale bool
 }
 
@@ -166,8 +175,8 @@ func (m *Delivery) Discard() {
 	}
 }
 
-// DeliveryTail is the Tail of a Delivery. Bytes that were read count against the store's memory until they are reported
-// as Written.
+// DeliveryTail is the Tail of a Delivery. Bytes that the router has read count against the store's memory until the router
+// reports the bytes with Written.
 type DeliveryTail interface {
 	Tail
 	Written(n int)
@@ -180,37 +189,38 @@ type SubscriptionInfo struct {
 	Address         string // all addresses of a subscription, which the link may not have named; empty for a queue and at an edge
 	StoredAddresses string // as in SubscriptionState
 	Source          amqp.Source
-	Properties      map[amqp.Symbol]any // the limits and the backlog
+	Properties      map[amqp.Symbol]any // the limits and the backlog size
 }
 
 // SubscriptionState is the current state of a subscription, for a flow frame.
 type SubscriptionState struct {
-	Backlog         uint64 // messages
-	Address         string // set after an edit, and reported before the first message of a new address
-	StoredAddresses string // covers the messages from before an edit; empty once they are gone
+	Backlog         uint64 // the number of messages
+	Address         string // the new address after an edit; reported before the first message from that address
+	StoredAddresses string // covers the messages stored before an edit; empty once these messages are gone
 	Properties      map[amqp.Symbol]any
 }
 
-// Consumer is the router's side of a subscriber link. The store calls its methods one at a time and in order, and never
-// from within a Subscription method. They must not block. One call may still arrive after Subscription.Detach.
-// At an edge, Drained and Unconfirmed may overlap with other calls.
+// Consumer is the router's side of a subscriber link. The store calls the Consumer methods one at a time and in order, and never
+// from within a Subscription method. The Consumer methods must not block. One call may still arrive after Subscription.Detach. At
+// an edge, Drained and Unconfirmed may run concurrently with other calls.
 type Consumer interface {
 	// Attached is the first call if the attach succeeds.
 	Attached(SubscriptionInfo)
 	// Refused is the only call if the attach fails.
 	Refused(*amqp.Error)
-	// Deliver passes a message. It may cross with a reduction of the credit.
+	// Deliver passes a message to the router. A delivery may still arrive after the router has reduced the credit.
 	Deliver(Delivery)
 	// Settled reports that the outcomes of these deliveries are committed.
 	Settled([]Handle)
-	// Unconfirmed reports that the outcomes of these deliveries may have had no effect, because they came too late or
-	// crossed a failover. Their messages may be delivered again, or may have been.
+	// Unconfirmed reports that the outcomes of these deliveries may have had no effect, because the outcomes came too late or
+	// during a failover. The messages may be redelivered, or may have been redelivered already.
 	Unconfirmed([]Handle)
-	// Overdue reports that these deliveries must return because of the ack-timeout, or were lost in an edge's failover.
-	// The consumer must take them back from the client and call Subscription.Outcome.
+	// Overdue reports that the store wants these deliveries back because of the ack-timeout, or that the deliveries were lost in
+	// an edge's failover. If the client is stuck, the list also has later deliveries that have not timed out themselves. The
+	// Consumer must take the deliveries back from the client, and call Subscription.Outcome.
 	Overdue([]Handle)
-	// Drained reports that credit given with drain is used up. limit is seen + n of the Credit call that it answers. Credit
-	// given concurrently remains valid, and is answered separately if it has drain set.
+	// Drained reports that the credit from a Subscription.Credit call with drain set is used up. limit is seen + n of that call.
+	// Credit from a concurrent call remains valid, and gets a separate Drained if that call also set drain.
 	Drained(limit uint64)
 	// State reports a change in the backlog, the gap or the limits.
 	State(SubscriptionState)
@@ -218,31 +228,35 @@ type Consumer interface {
 	Ended(*amqp.Error)
 }
 
-// CondQueueBound ends or refuses the links of a queue that has got its first binding. They have had no delivery, and
-// can subscribe again.
+// CondQueueBound is the error condition that ends or refuses a queue's links when the queue gets its first binding. These links
+// have had no delivery, and can subscribe again.
 const CondQueueBound amqp.Symbol = "posthouse:queue-bound"
 
-// Subscription is the store's side of a subscriber link. Its methods never block, and may be called from within the
-// Consumer's.
+// Subscription is the store's side of a subscriber link. The Subscription methods never block, and may be called from within a
+// Consumer method.
 type Subscription interface {
-	// Credit allows n deliveries beyond the first seen calls of Consumer.Deliver. With drain set, Consumer.Drained follows
-	// when the credit is used up or no message is available.
+	// Credit allows n further deliveries. seen is the number of Consumer.Deliver calls that the router has seen so far, so the
+	// store may make seen + n calls in total. If drain is set, Consumer.Drained follows when the credit is used up or no message
+	// is available.
 	Credit(seen uint64, n uint32, drain bool)
 	// Outcome reports the client's outcome for a delivery. nil means the source's default outcome (AMQP 3.5.3), which does
 	// not count toward max-deliveries.
 	Outcome(h Handle, state amqp.DeliveryState)
-	// Unseen reports, before its outcome, that a delivery may not have reached the client. Its Gap then goes with another.
+	// Unseen reports that a delivery may not have reached the client, and must be called before Outcome. The delivery's Gap is
+	// then reported again with another delivery.
 	Unseen(h Handle)
-	// LateOutcome reports that the client is done with a delivery that was passed to Consumer.Overdue. state is nil if it
-	// gave no outcome. Accepted and rejected can still take effect (G16). No confirmation follows.
+	// LateOutcome reports that the client is done with a delivery that was passed to Consumer.Overdue. state is nil if the client
+	// gave no outcome. The outcomes accepted and rejected can still take effect (G16). No confirmation follows.
 	LateOutcome(h Handle, state amqp.DeliveryState)
-	// Extend reports that the client is still at work on a delivery, whose ack-timeout starts again.
+	// Extend reports that the client is still working on a delivery, and restarts the delivery's ack-timeout.
 	Extend(h Handle)
 	// Oversized is the outcome of a delivery that was not sent because its size exceeds the link's limit. The message
 	// stays stored for other links.
 	Oversized(h Handle, size, limit uint64)
-	// Detach ends the link. done is called once: when earlier outcomes are committed and, if the detach deletes the
-	// subscription, it is deleted, or after a timeout. Its error is why the subscription could not be deleted.
+	// Detach ends the link. done is called once, either after a timeout or when the detach is complete: all earlier outcomes are
+	// committed, and the subscription is deleted if the detach requires that. The error passed to done says why the subscription
+	// could not be deleted.
+	//
 	// Deliveries without an Outcome are redelivered with a higher delivery-count, but no failure is counted.
 	Detach(e DetachInfo, done func(*amqp.Error))
 	// ParentEnded reports that the session or connection of a detached link has ended too.
@@ -253,13 +267,13 @@ type Subscription interface {
 type DetachInfo struct {
 	// Closed reports that the peer's detach had closed=true.
 	Closed bool
-	// Abnormal reports that the detach carried an error or answered the router's own, or that the link was lost. Closed is
-	// then ignored.
+	// Abnormal reports that the peer's detach carried an error or answered a detach from the router, or that the link was lost.
+	// Closed is then ignored.
 	Abnormal bool
 	Event    EndEvent
 }
 
-// EndEvent is the event that ended a link. The order is that of the terminus expiry policies (AMQP 3.5.6).
+// EndEvent is the event that ended a link. The values are in the same order as the terminus expiry policies (AMQP 3.5.6).
 type EndEvent uint8
 
 const (

@@ -19,11 +19,12 @@ type Client struct {
 	// Coordinator is the link that declares and discharges transactions. It is nil until AttachCoordinator is called.
 	Coordinator *Sender
 
-	// Timeout limits each wait of the client's links, which then fails with ErrTimeout. Zero means no limit. It spares a
-	// loop one context per message. Set it before the first attach.
+	// Timeout limits each wait on the client's links, such as the wait for credit or for an outcome. A longer wait fails with
+	// ErrTimeout, so a loop does not need a new context for each message. Zero means no limit. Set Timeout before the first
+	// attach.
 	Timeout time.Duration
-	// OnLinkLost, if set, is called with the error of each link that the server or a failure ends, or that the server
-	// refuses. It runs on the connection's reader, and must not block. Set it before the first attach.
+	// OnLinkLost, if set, is called with the link's error when the server refuses or ends a link, or a failure ends a link. The
+	// function runs on the connection's reader, and must not block. Set OnLinkLost before the first attach.
 	OnLinkLost func(error)
 
 	links  atomic.Int64 // how many link names were generated
@@ -42,8 +43,8 @@ func Dial(ctx context.Context, address string, cfg endpoint.Config) (*Client, er
 	return New(ctx, socket, cfg)
 }
 
-// New waits for the server's open, and begins a session. It takes ownership of socket, also if it fails. The default
-// container ID is "endpointtest". ctx limits only this call; the caller must end the client with Close or Abort.
+// New waits for the server's open, and begins a session. New takes ownership of socket, even on failure. The default container ID
+// is "endpointtest". ctx limits only this call; the caller must end the client with Close or Abort.
 func New(ctx context.Context, socket net.Conn, cfg endpoint.Config) (*Client, error) {
 	cfg.ContainerID = cmp.Or(cfg.ContainerID, "endpointtest")
 	c := &Client{opened: make(chan struct{}), done: make(chan struct{})}
@@ -65,7 +66,7 @@ func New(ctx context.Context, socket net.Conn, cfg endpoint.Config) (*Client, er
 
 	session, err := c.Conn.Begin()
 	if err != nil {
-		// The server has closed the connection right after its open, and its reason says more than err.
+		// The server closed the connection right after sending open. The server's reason, in c.err, says more than err.
 		c.Close()
 		return nil, errors.Join(c.err, err)
 	}
@@ -85,13 +86,13 @@ func (c *Client) Wait() error {
 	return c.err
 }
 
-// Abort drops the connection, as a crash would. When it returns, all links have ended.
+// Abort drops the connection, as a crash would. When Abort returns, all links have ended.
 func (c *Client) Abort() {
 	c.Conn.Abort()
 	<-c.done
 }
 
-// handler passes the connection's events to the links. The data of each endpoint link is its *Sender or *Receiver.
+// handler passes the connection's events to the links. The Data of each endpoint link is the corresponding *Sender or *Receiver.
 type handler struct {
 	endpoint.BaseHandler
 	client *Client
@@ -103,14 +104,14 @@ func (h handler) Opened(*endpoint.Conn, *amqp.Open) { close(h.client.opened) }
 
 func (h handler) Attached(l endpoint.Link) {
 	if l.Pending() {
-		h.BaseHandler.Attached(l) // refuses a link that the server asks for
+		h.BaseHandler.Attached(l) // refuses a link that the server initiates
 		return
 	}
 	linkOf(l).attached(l.Remote())
 }
 
 func (handler) Detached(l endpoint.Link, d endpoint.Detached) {
-	// A link that the server asked for has no data.
+	// A link that the server initiated has no Data.
 	if l.Data() != nil {
 		linkOf(l).detached(d)
 	}

@@ -1,8 +1,8 @@
-// Package endpointtest provides AMQP 1.0 clients for tests and benchmarks. They send what client libraries cannot: any
-// attach, any payload, non-closing detaches and transactions.
+// Package endpointtest provides AMQP 1.0 clients for tests and benchmarks. These clients can send what client libraries cannot:
+// any attach, any payload, non-closing detaches and transactions.
 //
-// A [Client] turns the events of package endpoint into calls that block. It keeps to the protocol. Its connection,
-// session and links are exported, for everything that needs no waiting:
+// A [Client] turns the events of package endpoint into blocking calls, and never violates the protocol. The underlying
+// connection, session and links are exported, for operations that do not need to wait:
 //
 //	c, err := endpointtest.Dial(ctx, "127.0.0.1:5672", endpoint.Config{})
 //	in, err := c.Receiver(ctx, endpointtest.Queue("jobs"), 10)
@@ -15,11 +15,11 @@
 //
 // # Errors
 //
-// A call that blocks returns when its link ends, its context ends or [Client.Timeout] passes. An error that the server
-// has sent is an [*amqp.Error].
+// A blocking call fails when the link ends, the context ends or [Client.Timeout] passes. An error that the server has sent is an
+// [*amqp.Error].
 //
 // # Load
 //
-// [Sender.Send] with [Sender.OnOutcome], and [ReceiverOptions.OnDelivery], add no allocation, lock or goroutine to those
-// of package endpoint while the link has credit. The benchmarks rely on that.
+// While the link has credit, [Sender.Send] with [Sender.OnOutcome], and [ReceiverOptions.OnDelivery], add no allocation, lock or
+// goroutine on top of package endpoint. The benchmarks rely on that.
 package endpointtest

@@ -14,17 +14,17 @@ import (
 // LinkFrameSize is the max-frame-size that [FrameConn.OpenLink] announces, in bytes.
 const LinkFrameSize = 64 << 10
 
-// FrameConn writes and reads single frames on channel 0. It keeps no session or link state, and neither answers nor
-// reads anything by itself. One goroutine may write while another reads.
+// FrameConn writes and reads single frames on channel 0. A FrameConn keeps no session or link state, and never reads or answers a
+// frame automatically. One goroutine may write while another reads.
 type FrameConn struct {
 	socket       net.Conn
 	in           *bufio.Reader
 	timeout      time.Duration
-	maxFrameSize uint32 // of incoming frames
+	maxFrameSize uint32 // limit for incoming frames, in bytes
 }
 
-// NewFrameConn returns a FrameConn that has written nothing yet, and accepts frames of up to 1 MiB. Each of its calls
-// fails after timeout. The caller closes socket, and may also write to it directly.
+// NewFrameConn returns a FrameConn that has written nothing yet, and accepts frames of up to 1 MiB. Each call on the FrameConn
+// fails after timeout. The caller closes socket, and may also write to socket directly.
 func NewFrameConn(socket net.Conn, timeout time.Duration) *FrameConn {
 	return &FrameConn{socket: socket, in: bufio.NewReaderSize(socket, LinkFrameSize), timeout: timeout, maxFrameSize: 1 << 20}
 }
@@ -42,10 +42,11 @@ func (c *FrameConn) OpenLink(containerID string, window uint32, a amqp.Attach) e
 	return c.write(amqp.AppendFrame(b, 0, &a))
 }
 
-// outgoingWindow is large enough never to hold a test back.
+// outgoingWindow is large enough never to throttle a test.
 const outgoingWindow = 1 << 30
 
-// Grant is what a receiver has got so far, and what it allows the server to send beyond that (2.5.6, 2.6.7).
+// Grant holds the flow state of a receiver (2.5.6, 2.6.7). Frames and Deliveries are the amounts received so far. Window and
+// Credit are how much more the server may send.
 type Grant struct {
 	Frames, Window     uint32 // in transfer frames
 	Deliveries, Credit uint32 // in deliveries
@@ -72,8 +73,8 @@ func (c *FrameConn) write(b []byte) error {
 	return err
 }
 
-// Next returns the next frame of type T and its payload, and skips all others. With the type [amqp.Performative], it
-// skips only heartbeats and the protocol header. The caller owns the results.
+// Next returns the next frame of type T and its payload, and skips all other frames. If T is [amqp.Performative], Next skips only
+// heartbeats and the protocol header. The caller owns the results.
 func Next[T amqp.Performative](c *FrameConn) (frame T, payload []byte, err error) {
 	_ = c.socket.SetReadDeadline(time.Now().Add(c.timeout)) // if this fails, so does the read
 	for {
@@ -94,7 +95,7 @@ func Next[T amqp.Performative](c *FrameConn) (frame T, payload []byte, err error
 	}
 }
 
-// readBody returns the body of the next frame. It is empty for a heartbeat or a protocol header.
+// readBody returns the body of the next frame. The body is empty for a heartbeat or a protocol header.
 func (c *FrameConn) readBody() ([]byte, error) {
 	header, err := c.in.Peek(amqp.FrameHeaderSize)
 	if err != nil {

@@ -11,7 +11,7 @@ import (
 )
 
 var (
-	// ErrLinkLost is the error of a link that ended without one from the server.
+	// ErrLinkLost is the error of a link that ended without an error from the server.
 	ErrLinkLost = errors.New("endpointtest: the link has ended")
 	// ErrTimeout means that a wait took longer than Client.Timeout.
 	ErrTimeout = errors.New("endpointtest: timed out")
@@ -28,7 +28,7 @@ type link struct {
 	end   endpoint.Detached // set before ended is closed
 }
 
-// newLink also gives a a name, if it has none.
+// newLink returns the state of a new link, and generates a.Name if the name is empty.
 func (c *Client) newLink(a *amqp.Attach) link {
 	if a.Name == "" {
 		a.Name = fmt.Sprint("link-", c.links.Add(1))
@@ -51,8 +51,8 @@ func (l *link) detached(d endpoint.Detached) {
 	}
 }
 
-// Attached waits until the server has accepted the link, and returns its attach. If the server refuses the link, the
-// error is its reason.
+// Attached waits until the server has accepted the link, and returns the server's attach. If the server refuses the link, the
+// error is the server's reason.
 func (l *link) Attached(ctx context.Context) (*amqp.Attach, error) {
 	if _, err := await(ctx, l, l.accepted); err != nil {
 		return nil, err
@@ -60,7 +60,7 @@ func (l *link) Attached(ctx context.Context) (*amqp.Attach, error) {
 	return l.response, nil
 }
 
-// Detached waits until the link has ended, and returns how it did. It fails only if the wait does.
+// Detached waits until the link has ended, and returns how the link ended. It fails only if ctx ends or Client.Timeout passes.
 func (l *link) Detached(ctx context.Context) (endpoint.Detached, error) {
 	if _, err := await(ctx, l, l.ended); err != nil {
 		return endpoint.Detached{}, err
@@ -68,7 +68,7 @@ func (l *link) Detached(ctx context.Context) (endpoint.Detached, error) {
 	return l.end, nil
 }
 
-// Ended waits until the link has ended, and returns Err. It never returns nil.
+// Ended waits until the link has ended, and returns the result of Err. It never returns nil.
 func (l *link) Ended(ctx context.Context) error {
 	if _, err := l.Detached(ctx); err != nil {
 		return err
@@ -104,7 +104,7 @@ func await[T any](ctx context.Context, l *link, ch <-chan T) (v T, err error) {
 		return v, fmt.Errorf("%w after %v", ErrTimeout, l.client.Timeout)
 	case <-l.ended:
 	}
-	// If both were ready, the value came before the end.
+	// If ch is ready too, prefer the value, which was sent before the link ended.
 	select {
 	case v = <-ch:
 		return v, nil
@@ -113,7 +113,8 @@ func await[T any](ctx context.Context, l *link, ch <-chan T) (v T, err error) {
 	}
 }
 
-// signal wakes one goroutine, or is remembered until one waits. Several signals count as one.
+// A signal wakes one goroutine. If no goroutine is waiting, the signal stays raised. Raising the signal again has no further
+// effect.
 type signal chan struct{}
 
 func newSignal() signal { return make(signal, 1) }

@@ -7,13 +7,13 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// Management is a pair of links to /management, on which RabbitMQ's clients make requests. Use it on one goroutine.
+// Management is a pair of links to /management, on which RabbitMQ's clients make requests. It is not safe for concurrent use.
 type Management struct {
 	requests *Sender
 	replies  *Receiver
 }
 
-// Management attaches the links. A client can have only one pair.
+// Management attaches the pair of links to /management. A client can have only one pair.
 func (c *Client) Management(ctx context.Context) (m Management, err error) {
 	const address = "/management"
 	if m.replies, err = c.Receiver(ctx, amqp.Attach{Name: address, Source: &amqp.Source{Address: address}}, 1); err != nil {
@@ -23,7 +23,7 @@ func (c *Client) Management(ctx context.Context) (m Management, err error) {
 	return m, err
 }
 
-// Request returns the HTTP status and the body of the reply to a request.
+// Request sends a request, and returns the HTTP status and the body of the reply.
 func (m Management) Request(ctx context.Context, method, path string, body amqp.Map) (status string, reply any, err error) {
 	request := &amqp.Message{Properties: &amqp.Properties{Subject: method, To: path}, Value: body}
 	if _, err := m.requests.Send(ctx, &endpoint.Outgoing{Tail: request.Append(nil)}); err != nil {

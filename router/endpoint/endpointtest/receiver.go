@@ -10,7 +10,7 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// Receiver is a link on which the client receives. One goroutine at a time may use it.
+// Receiver is a link on which the client receives. It is not safe for concurrent use.
 type Receiver struct {
 	link
 	Link    *endpoint.Receiver
@@ -24,14 +24,14 @@ type Receiver struct {
 	confirmations  map[endpoint.DeliveryRef]chan amqp.DeliveryState // for the calls of Message.Confirm that are waiting
 }
 
-// ReceiverOptions says how a [Receiver] gives credit and takes deliveries.
+// ReceiverOptions configures how a [Receiver] grants credit and handles deliveries.
 type ReceiverOptions struct {
-	// Credit is the initial credit. Link.Grant and Link.SetCredit change it.
+	// Credit is the initial credit. Link.Grant and Link.SetCredit change the credit later.
 	Credit uint32
-	// Replenish makes Receive grant one credit for each message that it returns.
+	// Replenish makes Receive grant one credit for each message returned.
 	Replenish bool
-	// OnDelivery, if set, gets each delivery undecoded, and Receive gets none. It runs on the connection's reader, under
-	// the rules of [endpoint.Handler], and is responsible for settling and for credit.
+	// OnDelivery, if set, gets each delivery undecoded, and Receive gets none. The function runs on the connection's reader,
+	// under the rules of [endpoint.Handler], and is responsible for settling and for granting credit.
 	OnDelivery func(*endpoint.Receiver, *endpoint.Delivery)
 }
 
@@ -49,7 +49,7 @@ func Queue(address string) amqp.Attach {
 	}}
 }
 
-// WithSelector returns a with a JMS selector on its source.
+// WithSelector returns a copy of the attach a, with a JMS selector on the source.
 func WithSelector(a amqp.Attach, selector string) amqp.Attach {
 	source := *a.Source
 	source.Filter = amqp.FilterSet{{Name: "selector", Described: amqp.Described{Descriptor: amqp.FilterSelectorCode, Value: selector}}}
@@ -72,8 +72,8 @@ func (c *Client) Receiver(ctx context.Context, a amqp.Attach, prefetch int) (*Re
 	return r, nil
 }
 
-// StartReceiver attaches a receiving link as a describes it. An empty name is generated. It does not wait for the
-// response, so many attaches can be in flight; [Receiver.Attached] does.
+// StartReceiver attaches a receiving link with the attach a. If a.Name is empty, a name is generated. StartReceiver does not wait
+// for the response, so many attaches can be in flight. Call [Receiver.Attached] to wait.
 func (c *Client) StartReceiver(a amqp.Attach, options ReceiverOptions) (r *Receiver, err error) {
 	r = &Receiver{link: c.newLink(&a), options: options, arrived: newSignal(), drained: newSignal()}
 	r.confirmations = map[endpoint.DeliveryRef]chan amqp.DeliveryState{}
@@ -88,7 +88,7 @@ func (r *Receiver) delivered(l *endpoint.Receiver, d *endpoint.Delivery) {
 		r.options.OnDelivery(l, d)
 		return
 	}
-	// The decoded message points into its bytes, which the connection reuses.
+	// Clone the bytes, because the decoded message points into them and the connection reuses the buffer.
 	m, err := amqp.DecodeMessage(bytes.Clone(d.Message.Bytes()))
 	if err != nil {
 		l.ForceDetach(amqp.Errorf(amqp.ErrCondDecodeError, "%v", err))
@@ -100,10 +100,10 @@ func (r *Receiver) delivered(l *endpoint.Receiver, d *endpoint.Delivery) {
 	r.arrived.raise()
 }
 
-// Receive returns the next message, even if the link has ended since it arrived. A message that cannot be decoded ends
+// Receive returns the next message, even if the link has ended since the message arrived. A message that cannot be decoded ends
 // the link with amqp:decode-error.
 func (r *Receiver) Receive(ctx context.Context) (*Message, error) {
-	// Without this, a consumer that always has a message queued would never stop.
+	// Check ctx first, because otherwise a consumer that always has a message queued would never stop.
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
@@ -144,14 +144,14 @@ func (r *Receiver) senderFlow(properties map[amqp.Symbol]any) {
 	maps.Copy(r.flowProperties, properties)
 }
 
-// FlowProperty returns the latest value that a flow of the server has given a property, or nil if none has.
+// FlowProperty returns the latest value of a property in the server's flows, or nil if no flow has had the property.
 func (r *Receiver) FlowProperty(name amqp.Symbol) any {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.flowProperties[name]
 }
 
-// Settle settles the message. It returns false if its link has ended or the server has settled it.
+// Settle settles the message. It returns false if the link has ended or the server has already settled the delivery.
 func (m *Message) Settle(state amqp.DeliveryState) bool {
 	return m.receiver.Link.Settle(m.ref, state, nil)
 }
@@ -173,7 +173,7 @@ func (m *Message) Confirm(ctx context.Context, outcome amqp.DeliveryState) (isCo
 	return err == nil && !isModified, err
 }
 
-// takeConfirmation removes and returns the channel on which Message.Confirm waits for a delivery. It is nil if no call waits.
+// takeConfirmation removes and returns the channel on which Message.Confirm waits for a delivery, or nil if no call waits.
 func (r *Receiver) takeConfirmation(ref endpoint.DeliveryRef) chan<- amqp.DeliveryState {
 	r.mu.Lock()
 	defer r.mu.Unlock()

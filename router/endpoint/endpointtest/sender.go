@@ -8,24 +8,25 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// Sender is a link on which the client sends. One goroutine at a time may use it.
+// Sender is a link on which the client sends. It is not safe for concurrent use.
 type Sender struct {
 	link
 	Link *endpoint.Sender
 
-	// OnOutcome, if set, gets the final outcome of each unsettled delivery of Send, also if the delivery is lost with the
-	// link. It runs on the connection's reader, and must not block or retain its argument. Set it before the first Send.
+	// OnOutcome, if set, gets the final outcome of each unsettled delivery of Send, even if the delivery is lost with the link.
+	// The function runs on the connection's reader, and must not block or retain the Outcome. Set OnOutcome before the first
+	// Send.
 	OnOutcome func(*endpoint.Outcome)
 
 	credit signal
 }
 
-// Sender attaches a link to address, or an anonymous one if address is empty.
+// Sender attaches a sending link to address, or an anonymous link if address is empty.
 func (c *Client) Sender(ctx context.Context, address string, capabilities ...amqp.Symbol) (*Sender, error) {
 	return c.AttachSender(ctx, amqp.Attach{Source: &amqp.Source{}, Target: &amqp.Target{Address: address, Capabilities: capabilities}})
 }
 
-// AttachSender attaches a sending link as a describes it, and waits for the response. An empty name is generated.
+// AttachSender attaches a sending link with the attach a, and waits for the response. If a.Name is empty, a name is generated.
 func (c *Client) AttachSender(ctx context.Context, a amqp.Attach) (s *Sender, err error) {
 	s = &Sender{link: c.newLink(&a), credit: newSignal()}
 	if s.Link, err = c.Session.NewSender(a, s); err != nil {
@@ -58,8 +59,8 @@ func (s *Sender) Send(ctx context.Context, o *endpoint.Outgoing) (endpoint.SendR
 // transferResult is the cookie of a delivery whose outcome Transfer waits for.
 type transferResult chan amqp.DeliveryState
 
-// Transfer sends a delivery and returns its outcome. On a link that presettles, it returns nil once the delivery is
-// written. It replaces o.Track and o.Cookie.
+// Transfer sends a delivery and returns the outcome. On a link with snd-settle-mode settled, Transfer returns nil once the
+// delivery is written. o.Track and o.Cookie are overwritten.
 func (s *Sender) Transfer(ctx context.Context, o endpoint.Outgoing) (amqp.DeliveryState, error) {
 	result := make(transferResult, 1)
 	o.Track = true
@@ -81,7 +82,7 @@ func (s *Sender) outcome(o *endpoint.Outcome) {
 	result, isTransfer := o.Cookie.(transferResult)
 	switch {
 	case isTransfer && o.Lost:
-		// The link's end follows, and gives Transfer its error.
+		// The link is about to end, and Transfer will return the link's error.
 	case isTransfer:
 		result <- o.State
 	case s.OnOutcome != nil:

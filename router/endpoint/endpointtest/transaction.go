@@ -9,8 +9,8 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// Transaction is a declared transaction. Like Qpid JMS, it settles a message when it puts the outcome into the
-// transaction. One goroutine at a time may use it.
+// Transaction is a declared transaction. Like Qpid JMS, a Transaction settles a message when the outcome is added to the
+// transaction. It is not safe for concurrent use.
 //
 //	t, err := c.Declare(ctx)
 //	m, err := in.Receive(ctx)
@@ -60,7 +60,7 @@ func (c *Client) Declare(ctx context.Context) (*Transaction, error) {
 	return nil, err
 }
 
-// Send posts a message, and waits for its presumptive outcome.
+// Send publishes a message within the transaction, and waits for the presumptive outcome, which takes effect at the commit.
 func (t *Transaction) Send(ctx context.Context, s *Sender, m *amqp.Message) error {
 	return errorOf(s.Transfer(ctx, endpoint.Outgoing{Tail: m.Append(nil), State: amqp.TransactionalState{TxnID: t.ID}}))
 }
@@ -68,15 +68,15 @@ func (t *Transaction) Send(ctx context.Context, s *Sender, m *amqp.Message) erro
 // Accept accepts a message within the transaction.
 func (t *Transaction) Accept(m *Message) { t.Settle(m, amqp.Accepted{}) }
 
-// Settle gives a message an outcome within the transaction. If the message is no longer the client's, Commit rolls
-// back.
+// Settle gives a message an outcome within the transaction. If the link has ended or the server has already settled the delivery,
+// Commit rolls the transaction back.
 func (t *Transaction) Settle(m *Message, outcome amqp.DeliveryState) {
 	if !m.Settle(amqp.TransactionalState{TxnID: t.ID, Outcome: outcome}) {
 		t.lost = true
 	}
 }
 
-// Commit commits the transaction. If it fails and [RolledBack] is false, the outcome is unknown.
+// Commit commits the transaction. If Commit fails and [RolledBack] is false for the error, the outcome is unknown.
 func (t *Transaction) Commit(ctx context.Context) error {
 	if t.lost {
 		return errors.Join(amqp.Errorf(amqp.ErrCondTransactionRollback, "endpointtest: an outcome could not be sent"), t.Rollback(ctx))
@@ -98,7 +98,8 @@ func RolledBack(err error) bool {
 	return errors.As(err, &e) && (e.Condition == amqp.ErrCondTransactionRollback || e.Condition == amqp.ErrCondTransactionTimeout)
 }
 
-// errorOf returns nil if state is nil or accepted, also within a transaction.
+// errorOf converts the results of Transfer to an error. It returns err if state is nil or accepted, also within a transactional
+// state.
 func errorOf(state amqp.DeliveryState, err error) error {
 	switch s := state.(type) {
 	case nil, amqp.Accepted:

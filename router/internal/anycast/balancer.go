@@ -16,14 +16,14 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/table"
 )
 
-// balancer is the balancer of one address. It gives each message to one consumer that can take it now, and queues the
-// message while none can. It drops nothing: publishers have credit only while the address has consumers, and the queued
-// messages are released when the last one leaves.
+// balancer distributes the messages of one address. The balancer gives each message to one consumer that can take the message
+// immediately, and queues the message while no consumer can. Nothing is dropped: publishers have credit only while the address
+// has consumers, and the queued messages are released when the last consumer leaves.
 //
-// Messages wait at the router where they were published, so the first consumer with credit gets them, wherever it is
-// (remote.go). A message from another router goes only to local consumers.
+// A message waits at the router where it was published, so that the first consumer with credit gets the message, at whichever
+// router (remote.go). A message from another router goes only to local consumers.
 //
-// The balancer's lock is taken before those of receivers and deliveries.
+// The balancer's lock is taken before the locks of receivers and deliveries.
 type balancer struct {
 	group    *Group
 	address  *table.Address
@@ -32,20 +32,22 @@ type balancer struct {
 	mu            sync.Mutex
 	closed        bool                      // the address's distribution has changed
 	waiting       backlog                   // messages from local publishers
-	lastSeq       uint64                    // numbers them in order of arrival
+	lastSeq       uint64                    // the Delivery.Seq of the last message from a local publisher
 	unsettled     map[delivery.Receiver]int // copies without an outcome, by receiver
 	next          int                       // round-robin position among the local consumers
 	fairScheduler fairScheduler
 	destinations  []destination // scratch buffer of destinationsLocked
 	ready         readySet
 	publishers    map[table.Publisher]struct{}
-	remotes       map[delivery.Receiver]*remoteState // other routers as consumers of local messages
-	requests      map[string]pendingRequest          // other routers with messages for local consumers
-	reservations  map[string]reservation             // local credit that was granted to other routers
-	drains        map[*subscriber.Subscriber]uint32  // consumers whose drain waits for the reservations to end, with Link.Flows
+	remotes       map[delivery.Receiver]*remoteState // state of the other routers that local messages are sent to
+	requests      map[string]pendingRequest          // credit requests from other routers, by node name
+	reservations  map[string]reservation             // local credit that is reserved for other routers, by node name
+	// drains holds the consumers whose drain waits for the reservations to end. The value is Link.Flows at the time of the
+	// request.
+	drains map[*subscriber.Subscriber]uint32
 }
 
-// NewBalancer returns the balancer of an address, or nil unless its distribution is Closest or Balanced.
+// NewBalancer returns a new balancer for an address, or nil if d is neither Closest nor Balanced.
 func (g *Group) NewBalancer(a *table.Address, d store.Distribution) table.Balancer {
 	if !d.Anycast() {
 		return nil
@@ -74,13 +76,13 @@ func (bl *balancer) Distribution() store.Distribution {
 	return store.Closest
 }
 
-// wake dispatches the waiting messages, and has the group retry those that remain.
+// wake dispatches the waiting messages, and adds the balancer to Group.busy, so that the group retries any messages that remain.
 func (bl *balancer) wake() {
 	bl.group.busy.Add(bl)
 	bl.retry() // a consumer may have gained credit since the last attempt
 }
 
-// retry dispatches the waiting messages, and takes the balancer out of its group's busy set if no work remains.
+// retry dispatches the waiting messages, and removes the balancer from Group.busy if no work remains.
 func (bl *balancer) retry() {
 	if !bl.dispatch() {
 		bl.group.busy.RemoveIf(bl, func(bl *balancer) bool { return !bl.busy() })
@@ -95,7 +97,7 @@ type backlog struct {
 type waitingMessage struct {
 	d     *delivery.Delivery
 	since time.Time
-	leave func() // ends its charge
+	leave func() // ends the publisher's charge for the message; see charge
 }
 
 func (q *backlog) len() int { return q.list.Len() }
@@ -111,17 +113,18 @@ func (q *backlog) pop() {
 	q.list.Advance()
 }
 
-// putBack inserts a delivery that has come back at its original position.
+// putBack inserts a delivery that another router has sent back, at the delivery's original position.
 func (q *backlog) putBack(d *delivery.Delivery) {
 	i, _ := slices.BinarySearchFunc(q.list.All(), d.Seq, func(g waitingMessage, seq uint64) int { return cmp.Compare(g.d.Seq, seq) })
 	g := waitingMessage{d: d, since: time.Now(), leave: charge(d)}
 	if i < q.list.Len() {
-		g.since = q.list.All()[i].since // it has waited at least as long as its successor
+		g.since = q.list.All()[i].since // d has waited at least as long as the next message
 	}
 	q.list.Insert(i, g)
 }
 
-// checkBacklog returns the rejection of a message that may not wait.
+// checkBacklog returns a rejection if d may not wait in the backlog, and otherwise nil. Only a message from an edge is rejected,
+// when the memory is full, because blocking the edge's connection would stop all of the edge's users.
 func checkBacklog(d *delivery.Delivery) *amqp.Error {
 	if payer, ok := d.Origin().(delivery.Payer); ok {
 		return payer.CheckBacklog()
@@ -129,7 +132,7 @@ func checkBacklog(d *delivery.Delivery) *amqp.Error {
 	return nil
 }
 
-// charge charges a message that enters the backlog to its publisher, if it still has one.
+// charge charges d's publisher, if still known, for a message that enters the backlog. Calling leave ends the charge.
 func charge(d *delivery.Delivery) (leave func()) {
 	if payer, ok := d.Origin().(delivery.Payer); ok {
 		return payer.EnterBacklog()
@@ -137,7 +140,7 @@ func charge(d *delivery.Delivery) (leave func()) {
 	return func() {}
 }
 
-// release ends a delivery that no consumer took.
+// release ends a delivery that no consumer took, with the outcome released.
 func release(d *delivery.Delivery, b *endpoint.Batch) {
 	d.Finish(delivery.Released, nil, b)
 	d.Distributed(b)
@@ -154,7 +157,7 @@ func (bl *balancer) Offer(d *delivery.Delivery, b *endpoint.Batch) {
 		bl.mu.Unlock()
 		release(d, b)
 	case bl.waiting.len() == 0 && bl.sendLocked(d, false, b):
-		// The message is sent at once only if none is waiting, so it cannot overtake an older one.
+		// The message is sent immediately only if the backlog is empty, so that older messages are not overtaken.
 		bl.mu.Unlock()
 		d.Distributed(b)
 	default:
@@ -170,13 +173,13 @@ func (bl *balancer) Offer(d *delivery.Delivery, b *endpoint.Batch) {
 	}
 }
 
-// sendLocked tries the consumers in order of their score, in turns among equals, and reports whether one took the
-// message. localOnly excludes other routers.
+// sendLocked tries the consumers in order of score, and reports whether a consumer took the message. Consumers with equal scores
+// take turns. localOnly excludes other routers.
 func (bl *balancer) sendLocked(d *delivery.Delivery, localOnly bool, b *endpoint.Batch) bool {
 	for {
 		chosen, again := bl.tryDestinationsLocked(bl.destinationsLocked(localOnly), d, b)
 		if again {
-			// The ready set has shrunk, so the candidates are chosen again. Each round removes one, so this ends.
+			// The ready set has shrunk, so choose the candidates again. The loop ends because each round removes a consumer.
 			continue
 		}
 		if chosen == nil {
@@ -185,22 +188,22 @@ func (bl *balancer) sendLocked(d *delivery.Delivery, localOnly bool, b *endpoint
 		if chosen.peer == nil {
 			bl.next++
 		}
-		if !localOnly { // otherwise the sending router has chosen the site, and counts the turn
+		if !localOnly { // With localOnly, the sending router has chosen the destination and counted the turn.
 			bl.fairScheduler.take(*chosen)
 		}
 		return true
 	}
 }
 
-// tryDestinationsLocked is one attempt of sendLocked. It returns the site that took the message, if any. again reports that a
-// candidate has left the ready set. A site is this router or a peer.
+// tryDestinationsLocked makes one attempt for sendLocked, and returns the destination that took the message, if any. again
+// reports that a candidate has left the ready set, so that the caller must retry.
 func (bl *balancer) tryDestinationsLocked(
 	destinations []destination, d *delivery.Delivery, b *endpoint.Batch,
 ) (chosen *destination, again bool) {
-	// Each pass tries the candidates with one score, and finds the next higher score on the way.
+	// Each pass tries the candidates whose score equals score, and also finds the next higher score.
 	for score := 0; ; {
 		awaiting := false // a router with this score may still grant credit
-		nextScore := -1   // the next higher score
+		nextScore := -1   // -1 until a higher score is found
 		for i := range destinations {
 			for q, location := range bl.candidatesLocked(destinations[i]) {
 				switch n := bl.scoreLocked(q, location); {
@@ -221,17 +224,21 @@ func (bl *balancer) tryDestinationsLocked(
 			}
 		}
 		if nextScore < 0 || awaiting {
-			// No candidate is left, or the message waits for the nearer router instead of going farther. Only a closest
-			// address waits, and only until that router has left a credit request unanswered for nearTimeout.
+			// Either no candidate is left, or the message waits for a nearer router instead of going to a farther router. Only a
+			// closest address waits, and only until the nearer router has left a credit request unanswered for nearTimeout.
 			return nil, false
 		}
 		score = nextScore
 	}
 }
 
-// scoreLocked ranks a receiver; lower is better. For a closest address the score is the path cost. For a balanced one it
-// is the number of unsettled messages per consumer, plus one for each unit of cost beyond the first. Neighbors count as
-// local, because otherwise a publisher with one message in flight at a time would never reach them.
+// scoreLocked ranks a receiver; lower is better. For a closest address, the score is the path cost. For a balanced address, the
+// score is the number of unsettled messages per consumer, plus 1 for each unit of cost beyond the first. A neighbor at cost 1
+// thus counts as local, because otherwise a publisher with one message in flight at a time would never reach the neighbor's
+// consumers.
+//
+// For example, on a balanced address, a router at cost 3 with 2 consumers and 4 unsettled messages scores 2 + 4/2 = 4, like a
+// local consumer with 4 unsettled messages.
 func (bl *balancer) scoreLocked(q delivery.Receiver, at table.Location) int {
 	if !bl.balanced {
 		return at.Cost
@@ -239,23 +246,23 @@ func (bl *balancer) scoreLocked(q delivery.Receiver, at table.Location) int {
 	return max(at.Cost-1, 0) + bl.unsettled[q]/at.Consumers
 }
 
-// trySendLocked sends d on q if q can take it now. A local consumer that cannot leaves the ready set. For another
-// router the copy is a loan that may come back, and a lack of credit may send a credit request; see remote.go.
+// trySendLocked sends d to q if q can take a message immediately. A local consumer that cannot is removed from the ready set. If
+// q is another router, the copy is tentative, and a lack of credit may trigger a credit request; see remote.go.
 func (bl *balancer) trySendLocked(q delivery.Receiver, d *delivery.Delivery, b *endpoint.Batch) bool {
 	targets := bl.address.Targets()
 	switch {
 	case !isRemote(q) && targets.SkipLocal:
-		// This router is leaving, and another one has consumers.
+		// This router is leaving, and another router has consumers.
 		bl.ready.remove(q)
 		return false
 	case isRemote(q) && indexOf(targets.Peers, q) < 0:
-		// That router is no longer a target, for example because it is leaving or has lost its consumers. A late
-		// outcome or grant from it can still lead here.
+		// q's router is no longer a target, for example because that router is leaving or has lost its consumers. A late outcome
+		// or grant from q can still cause this call.
 		return false
 	case isRemote(q) && !bl.maySendRemoteLocked(q):
 		return false
 	}
-	bl.unsettled[q]++ // before sending, since the outcome may arrive at once
+	bl.unsettled[q]++ // count before sending, because the outcome may arrive immediately
 	if isRemote(q) {
 		bl.beginTentativeLocked(q, d)
 	}
@@ -265,7 +272,7 @@ func (bl *balancer) trySendLocked(q delivery.Receiver, d *delivery.Delivery, b *
 		bl.finishLocked(q, d)
 	}
 	if !sent && isRemote(q) {
-		// The link refused the copy, so it has used none of the other router's credit.
+		// The link refused the copy, so restore the credit that beginTentativeLocked deducted.
 		bl.remotes[q].credit++
 	} else if !sent {
 		bl.ready.remove(q)
@@ -273,7 +280,7 @@ func (bl *balancer) trySendLocked(q delivery.Receiver, d *delivery.Delivery, b *
 	return sent
 }
 
-// finishLocked accounts for a copy that has ended and will not come back.
+// finishLocked accounts for a copy that has ended and will not be sent back.
 func (bl *balancer) finishLocked(q delivery.Receiver, d *delivery.Delivery) {
 	bl.decUnsettledLocked(q)
 	bl.releaseTentativeLocked(q, d)
@@ -293,15 +300,16 @@ func (bl *balancer) Finished(q delivery.Receiver, d *delivery.Delivery, b *endpo
 	bl.Credit(q, b)
 }
 
-// Credit sends waiting messages on q, oldest first, while it takes them. It must be called when a local consumer grants
+// Credit sends waiting messages to q, oldest first, until q refuses a message. Credit must be called when a local consumer grants
 // credit.
 func (bl *balancer) Credit(q delivery.Receiver, b *endpoint.Batch) { bl.feed(q, !isRemote(q), b) }
 
-// feed implements Credit, and reports whether q has refused a message. enters adds q to the ready set.
+// feed implements Credit, and reports whether q has refused a message. If addsToReadySet is set, feed also adds q to the ready
+// set, provided that q has capacity.
 func (bl *balancer) feed(q delivery.Receiver, addsToReadySet bool, b *endpoint.Batch) (full bool) {
 	for {
 		bl.mu.Lock()
-		// A late outcome must not bring back a consumer that has left.
+		// Check the capacity, so that a late outcome does not re-add a consumer that has left.
 		consumer, _ := q.(*subscriber.Subscriber)
 		if _, ready := bl.ready.index[q]; addsToReadySet && !ready && consumer.Capacity(1) > 0 {
 			bl.ready.add(consumer)
@@ -333,7 +341,7 @@ func (bl *balancer) ConsumersChanged() {
 	bl.pruneLocked()
 	if skipsLocal := bl.address.Targets().SkipLocal; skipsLocal != bl.ready.skipsLocal {
 		bl.ready.skipsLocal = skipsLocal
-		bl.ready.filledAt = 0 // the consumers that were removed must not wait for the next tick
+		bl.ready.filledAt = 0 // Refill immediately, so that consumers that were skipped do not have to wait for the next tick.
 	}
 	publishers := slices.Collect(maps.Keys(bl.publishers))
 	bl.mu.Unlock()
@@ -343,8 +351,8 @@ func (bl *balancer) ConsumersChanged() {
 	}
 }
 
-// dispatch offers the waiting messages to all consumers, local ones first, or releases them if there are none. It
-// reports whether work remains.
+// dispatch offers the waiting messages to all consumers, local consumers first, and reports whether work remains. If the address
+// has no consumers, the messages are released.
 func (bl *balancer) dispatch() bool {
 	if !bl.address.HasConsumers() {
 		bl.releaseWaiting()
@@ -406,20 +414,20 @@ func (bl *balancer) Close() {
 	bl.completeDrains()
 }
 
-// IsTentative reports whether d's copy is at another node that may send it back.
+// IsTentative reports whether d's copy is at another router that may still send the copy back.
 func (bl *balancer) IsTentative(d *delivery.Delivery) bool {
 	bl.mu.Lock()
 	defer bl.mu.Unlock()
 	return d.Tentative
 }
 
-// Discard removes d from the messages that wait for a consumer.
+// Discard removes d from the backlog and releases d. It does nothing if d is not waiting for a consumer.
 func (bl *balancer) Discard(d *delivery.Delivery, b *endpoint.Batch) {
 	bl.mu.Lock()
 	all := bl.waiting.list.All()
 	i := slices.IndexFunc(all, func(g waitingMessage) bool { return g.d == d })
 	if i >= 0 {
-		// Move it to the front, keeping the order of the others, so that pop ends its charge.
+		// Move d to the front, keeping the order of the other messages, so that pop removes d and ends the charge.
 		discarded := all[i]
 		copy(all[1:], all[:i])
 		all[0] = discarded
@@ -431,8 +439,8 @@ func (bl *balancer) Discard(d *delivery.Delivery, b *endpoint.Batch) {
 	}
 }
 
-// Backlog returns how many messages wait for the local consumers, here and at other routers, and since when the oldest
-// has.
+// Backlog returns the number of messages that wait for the local consumers, here and at other routers, and the time when the
+// oldest message began to wait.
 func (bl *balancer) Backlog() (n int, since time.Time) {
 	bl.mu.Lock()
 	defer bl.mu.Unlock()
@@ -441,7 +449,7 @@ func (bl *balancer) Backlog() (n int, since time.Time) {
 	}
 	for _, s := range bl.requests {
 		if time.Since(s.receivedAt) > 2*requestInterval {
-			continue // stale: the router would have repeated its request
+			continue // stale, because a router with waiting messages repeats the request
 		}
 		if since.IsZero() || s.since.Before(since) {
 			since = s.since

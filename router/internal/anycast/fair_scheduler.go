@@ -9,23 +9,26 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/table"
 )
 
-// destination is a router with consumers, as a candidate for one message.
+// A destination is a router with consumers, either this router or a peer, as a candidate for one message.
 type destination struct {
 	peer     delivery.Receiver // nil for this router
 	location table.Location
-	due      float64 // see turns
+	due      float64 // virtual time of the destination's next turn; see fairScheduler
 }
 
-// fairScheduler orders the sites whose consumers have equal scores, so that each consumer gets the same share wherever it is.
+// fairScheduler orders the destinations whose consumers have equal scores, so that each consumer gets the same share of the
+// messages, regardless of the consumer's router.
 //
-// This is start-time fair queueing. A message puts its site's next turn off by one divided by its number of consumers,
-// and the site that is due first goes first. A site that was busy or absent is not owed the turns that it has missed.
+// The algorithm is start-time fair queueing. Each destination is due at a virtual time, and the destination that is due first
+// goes first. A message postpones the destination's next turn by 1 divided by the destination's number of consumers. For example,
+// if router A has 1 consumer and router B has 3, a message postpones A by 1 and B by 1/3, so B gets three of every four messages.
+// A destination that was busy or absent does not catch up on missed turns.
 type fairScheduler struct {
-	now float64                       // when the site that got the last message was due
-	due map[delivery.Receiver]float64 // by site.peer
+	now float64                       // the due time of the destination that got the last message
+	due map[delivery.Receiver]float64 // due times, by destination.peer
 }
 
-// sort puts the sites in the order of their turns.
+// sort orders the destinations by due time, earliest first.
 func (t *fairScheduler) sort(destinations []destination) {
 	for i := range destinations {
 		destinations[i].due = max(t.due[destinations[i].peer], t.now)
@@ -33,7 +36,7 @@ func (t *fairScheduler) sort(destinations []destination) {
 	slices.SortStableFunc(destinations, func(a, b destination) int { return cmp.Compare(a.due, b.due) })
 }
 
-// take records that a site has got a message.
+// take records that s has received a message, and postpones the next turn of s.
 func (t *fairScheduler) take(s destination) {
 	t.now = s.due
 	t.due[s.peer] = s.due + 1/float64(s.location.Consumers)

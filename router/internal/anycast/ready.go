@@ -8,23 +8,25 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/table"
 )
 
-// The work of choosing a consumer (G15).
+// The ready set bounds the work of choosing a consumer (G15).
 //
-// It is often done on a connection between routers, which all users share, so it must not grow with the number of
-// consumers. A balancer therefore considers only those that may be ready, and at most maxCandidates of them.
+// A consumer is often chosen while serving a connection between routers, which all users share, so the work must not grow with
+// the number of consumers. A balancer therefore considers only the consumers that may be ready, and compares at most
+// maxCandidates of them. For example, if 10,000 consumers are attached and only 3 are in the ready set, the balancer compares 3.
 //
-//   - A consumer leaves the set when it cannot take a message, and enters it with new credit or an outcome.
-//   - Other obstacles, such as a lack of memory, end without notice. So all consumers enter again once per tick.
+//   - A consumer leaves the set when it cannot take a message, and re-enters when it grants credit or sends an outcome.
+//   - Other obstacles, such as a lack of memory, end without a notification. So all consumers re-enter the set once per
+//     Group.Tick.
 
-// maxCandidates is how many local consumers are compared for one message.
+// maxCandidates is the maximum number of local consumers that are compared for one message.
 const maxCandidates = 64
 
 // readySet holds the local consumers that may be able to take a message.
 type readySet struct {
 	list       []*subscriber.Subscriber
-	index      map[delivery.Receiver]int // into list
-	filledAt   int64                     // Group.ticks plus 1 when all consumers last entered
-	skipsLocal bool                      // the last Targets.SkipLocal
+	index      map[delivery.Receiver]int // each consumer's position in list
+	filledAt   int64                     // Group.ticks plus 1 at the last refill; 0 forces a refill
+	skipsLocal bool                      // the last value seen of Targets.SkipLocal
 }
 
 func (s *readySet) add(q *subscriber.Subscriber) {
@@ -34,7 +36,7 @@ func (s *readySet) add(q *subscriber.Subscriber) {
 	}
 }
 
-// remove moves the last consumer into the place of q.
+// remove removes q, and moves the last consumer of the list into q's position.
 func (s *readySet) remove(q delivery.Receiver) {
 	i, known := s.index[q]
 	if !known {
@@ -48,7 +50,7 @@ func (s *readySet) remove(q delivery.Receiver) {
 	delete(s.index, q)
 }
 
-// refillLocked lets all local consumers enter the ready set, unless they have done so in this tick.
+// refillLocked adds all local consumers to the ready set, at most once per tick.
 func (bl *balancer) refillLocked() {
 	now := bl.group.ticks.Load() + 1
 	if bl.ready.filledAt == now {
@@ -79,12 +81,12 @@ func (bl *balancer) ConsumerLeft(q *subscriber.Subscriber) {
 	delete(bl.drains, q)
 }
 
-// destinationsLocked returns the sites that may get a message, in the order of their turns. The result is valid until the next
-// call.
+// destinationsLocked returns the destinations that may get a message, in the order of the fairScheduler. The result is valid
+// until the next call.
 func (bl *balancer) destinationsLocked(localOnly bool) []destination {
 	bl.refillLocked()
 	destinations := bl.destinations[:0]
-	// Reserved credit is closed to local publishers, but a message from another router may use it.
+	// Local publishers must not use credit that is reserved for other routers, but a message from another router may.
 	if localOnly || !bl.allReservedLocked() {
 		destinations = append(destinations, destination{location: table.Location{Consumers: max(len(bl.ready.list), 1)}})
 	}
@@ -98,8 +100,8 @@ func (bl *balancer) destinationsLocked(localOnly bool) []destination {
 	return destinations
 }
 
-// candidatesLocked iterates over the receivers of a site that are compared for one message. The loop must end when the ready
-// set changes.
+// candidatesLocked iterates over the receivers of a destination that are compared for one message. The caller must stop iterating
+// when the ready set changes.
 func (bl *balancer) candidatesLocked(s destination) iter.Seq2[delivery.Receiver, table.Location] {
 	return func(yield func(delivery.Receiver, table.Location) bool) {
 		if s.peer != nil {

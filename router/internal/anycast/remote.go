@@ -11,24 +11,30 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/subscriber"
 )
 
-// Anycast between routers. A router does not know the credit of remote consumers, so it lends the first message as a
-// probe. The other router gives it to a consumer, or sends it back if none can take it now. While messages then wait,
-// the sender requests credit, stating their number and the age of the oldest. The other router grants credit when its
-// consumers have some, and reserves it briefly. If several routers compete for the same consumers, the oldest message
-// wins.
+// Anycast between routers. A router does not know the credit of the consumers at other routers, so every send to another router
+// is tentative: the receiving router gives the message to a consumer, or sends the message back if no consumer can take it
+// immediately.
 //
-// Requests and grants can be stale or lost. So a lent message that finds no consumer always comes back to its place in
-// the backlog, requests are repeated every second, and the sender keeps the bytes until it learns that a consumer has
-// the message.
+//  1. The sending router sends the first message without credit, as a probe.
+//  2. While messages wait, the sending router requests credit, stating the number of messages and the age of the oldest.
+//  3. When the consumers have credit, the receiving router grants that credit, and reserves enough for the waiting messages for
+//     500 ms. If several routers compete for the same consumers, the router with the oldest message wins.
+//
+// For example, router A has 5 waiting messages, and the consumers at router B have 20 credits. B grants A all 20 credits, but
+// reserves only 5, so B's own publishers can still use the other 15.
+//
+// Requests and grants can be stale or lost. So a message that finds no consumer always returns to its original position in the
+// backlog, requests are repeated every second, and the sending router keeps the bytes until it learns that a consumer has the
+// message.
 
-// CreditRequest tells another router about the messages that wait for its consumers.
+// CreditRequest tells another router about the messages that wait for that router's consumers.
 type CreditRequest struct {
-	Waiting int   `json:"n,omitempty"`  // 0 cancels the request
-	Age     int64 `json:"ms,omitempty"` // of the oldest message, in milliseconds
+	Waiting int   `json:"n,omitempty"`  // number of messages; 0 cancels the request
+	Age     int64 `json:"ms,omitempty"` // age of the oldest message, in milliseconds
 }
 
 const (
-	maxGrant        = 1000                   // bounds one grant
+	maxGrant        = 1000                   // the most credit in one grant
 	requestInterval = time.Second            // how often a request is repeated
 	reservationTTL  = 500 * time.Millisecond // how long granted credit is reserved
 )
@@ -47,17 +53,20 @@ func indexOf(peers []*neighbor.Link, q delivery.Receiver) int {
 
 // remoteState is what a balancer knows about the consumers at another router.
 type remoteState struct {
-	credit          int       // granted and not yet used
-	tentative       int       // messages that may still come back
-	requestedAt     time.Time // time of the outstanding request; zero if there is none
-	requested       int       // messages that were waiting then
-	awaitsTentative bool      // the grant arrived during loans; to keep order, sending waits until they have ended
-	full            bool      // its consumers take nothing: a message came back, or a request timed out
+	credit      int       // granted and not yet used
+	tentative   int       // tentative copies, which the router may still send back
+	requestedAt time.Time // time of the outstanding request; zero if there is none
+	requested   int       // number of messages that were waiting at requestedAt
+	// awaitsTentative means that a grant arrived while copies were tentative. To keep the order, sending waits until no copy is
+	// tentative.
+	awaitsTentative bool
+	// full means that the router's consumers can take nothing, because a message was sent back or a request timed out.
+	full bool
 }
 
-// NearTimeout is how long a closest address waits for a nearer router to grant credit before it uses a farther one. A
-// message that has waited this long goes to any router, because the nearer one might always respond in time yet take
-// only one message each time.
+// NearTimeout is how long a closest address waits for a nearer router to grant credit before using a farther router. A message
+// that has waited this long goes to any router, because the nearer router might always respond in time, yet take only one message
+// each time.
 const NearTimeout = 200 * time.Millisecond
 
 // awaitingGrantLocked reports whether a closest address should wait for q's router to grant credit.
@@ -66,7 +75,7 @@ func (bl *balancer) awaitingGrantLocked(q delivery.Receiver) bool {
 	if bl.balanced || remote == nil || remote.full {
 		return false
 	}
-	// A router that leaves a request unanswered for nearTimeout counts as full until its next grant.
+	// A router that leaves a request unanswered for nearTimeout counts as full until the next grant arrives.
 	remote.full = !remote.requestedAt.IsZero() && time.Since(remote.requestedAt) >= bl.group.nearTimeout
 	return !remote.full
 }
@@ -89,17 +98,18 @@ func (bl *balancer) preferNearerLocked(q delivery.Receiver) bool {
 // pendingRequest is a CreditRequest from another router that has not been granted yet.
 type pendingRequest struct {
 	waiting    int
-	since      time.Time // when its oldest message arrived
+	since      time.Time // when the requesting router's oldest message began to wait
 	receivedAt time.Time
 }
 
-// reservation is credit that another router was granted and has not used.
+// reservation is local credit that was granted to another router, and that is withheld from other senders until used or expired.
 type reservation struct {
 	copies int
 	since  time.Time
 }
 
-// maySendRemoteLocked reports whether another message may be sent to q's router. If it lacks credit, it requests some.
+// maySendRemoteLocked reports whether another message may be sent to q's router. If credit is missing, maySendRemoteLocked
+// requests credit.
 func (bl *balancer) maySendRemoteLocked(q delivery.Receiver) bool {
 	remote := bl.remotes[q]
 	if remote == nil {
@@ -108,12 +118,12 @@ func (bl *balancer) maySendRemoteLocked(q delivery.Receiver) bool {
 	}
 	switch {
 	case remote.awaitsTentative:
-		// An earlier message may still come back, and this one would overtake it.
+		// An earlier message may still be sent back, and the new message would then have overtaken it.
 		return false
 	case remote.credit > 0:
 		return true
 	case remote.requestedAt.IsZero() && remote.tentative == 0:
-		// Nothing is outstanding, so one message goes as a probe. That saves the round trip of a request.
+		// No request or tentative copy is outstanding, so send one message as a probe, which saves the round trip of a request.
 		return true
 	}
 	bl.requestCreditLocked(q, remote)
@@ -135,7 +145,8 @@ func (bl *balancer) requestCreditLocked(q delivery.Receiver, remote *remoteState
 	bl.group.peers.RequestCredit(q.(*neighbor.Link).Node, bl.address.Name, s)
 }
 
-// beginTentativeLocked records that d is being sent to another router, and retains its bytes.
+// beginTentativeLocked records that d is being sent to another router, uses one credit, and retains d's bytes in case the copy is
+// sent back.
 func (bl *balancer) beginTentativeLocked(q delivery.Receiver, d *delivery.Delivery) {
 	d.Retain()
 	d.Tentative = true
@@ -144,7 +155,7 @@ func (bl *balancer) beginTentativeLocked(q delivery.Receiver, d *delivery.Delive
 	remote.credit = max(remote.credit-1, 0)
 }
 
-// releaseTentativeLocked ends the loan of a message that will not come back.
+// releaseTentativeLocked ends the tentative send of a message that will not be sent back, and releases the retained bytes.
 func (bl *balancer) releaseTentativeLocked(q delivery.Receiver, d *delivery.Delivery) {
 	if d.Tentative {
 		bl.endTentativeLocked(q, d)
@@ -152,7 +163,7 @@ func (bl *balancer) releaseTentativeLocked(q delivery.Receiver, d *delivery.Deli
 	}
 }
 
-// endTentativeLocked ends the loan of d. It returns false if sending to q was waiting only for that.
+// endTentativeLocked ends the tentative send of d. It returns false if sending to q was waiting only for d, and can now continue.
 func (bl *balancer) endTentativeLocked(q delivery.Receiver, d *delivery.Delivery) (wait bool) {
 	d.Tentative = false
 	remote := bl.remotes[q]
@@ -160,7 +171,7 @@ func (bl *balancer) endTentativeLocked(q delivery.Receiver, d *delivery.Delivery
 		return true
 	}
 	remote.tentative--
-	// The end of the last loan unblocks a grant that arrived during the loans.
+	// A grant that arrived while copies were tentative becomes usable when the last tentative send ends.
 	wait = !remote.awaitsTentative || remote.tentative > 0
 	remote.awaitsTentative = remote.awaitsTentative && remote.tentative > 0
 	return wait
@@ -180,19 +191,19 @@ func (bl *balancer) Placed(q delivery.Receiver, d *delivery.Delivery, b *endpoin
 	}
 }
 
-// TakeBack implements delivery.Balancer. It fails if the loan has ended or the balancer is closed.
+// TakeBack implements delivery.Balancer. It returns false if d is no longer tentative or the balancer is closed.
 func (bl *balancer) TakeBack(q delivery.Receiver, d *delivery.Delivery) bool {
 	bl.mu.Lock()
 	if !d.Tentative || bl.closed {
 		bl.mu.Unlock()
 		return false
 	}
-	bl.endTentativeLocked(q, d) // the loan's reference passes to the backlog
-	bl.decUnsettledLocked(q)    // now, because d may be sent elsewhere as soon as it is queued
+	bl.endTentativeLocked(q, d) // the backlog takes over the reference from beginTentativeLocked
+	bl.decUnsettledLocked(q)    // Decrement first, because d may be sent elsewhere as soon as d is queued.
 	d.AddPart()
 	bl.waiting.putBack(d)
 	if remote := bl.remotes[q]; remote != nil {
-		// That router's consumers can take nothing now, so any remaining credit is stale.
+		// The consumers at q's router can take nothing at the moment, so any remaining credit is stale.
 		remote.credit = 0
 		remote.full = true
 		bl.requestCreditLocked(q, remote)
@@ -202,15 +213,15 @@ func (bl *balancer) TakeBack(q delivery.Receiver, d *delivery.Delivery) bool {
 	return true
 }
 
-// HandleGrant handles credit from q's router, and sends as many messages as it allows.
+// HandleGrant handles a credit grant from q's router, and sends as many messages as the credit allows.
 func (bl *balancer) HandleGrant(q delivery.Receiver, credit int) {
 	bl.mu.Lock()
 	remote := bl.remotes[q]
 	if remote == nil {
 		bl.mu.Unlock()
-		return // this balancer has requested none
+		return // this balancer has not requested credit
 	}
-	wanted := min(remote.requested, credit) // what the other router has reserved
+	wanted := min(remote.requested, credit) // the credit that the other router has reserved
 	// A grant replaces any earlier credit, and answers the outstanding request.
 	remote.credit = credit
 	remote.requestedAt = time.Time{}
@@ -223,7 +234,7 @@ func (bl *balancer) HandleGrant(q delivery.Receiver, credit int) {
 	used := credit - remote.credit
 	unused := used < wanted && bl.waiting.len() == 0
 	bl.mu.Unlock()
-	if unused { // other consumers took the rest, so cancel the reservation
+	if unused { // other consumers took the remaining messages, so cancel the reservation
 		bl.group.peers.RequestCredit(q.(*neighbor.Link).Node, bl.address.Name, CreditRequest{})
 	}
 }
@@ -239,20 +250,20 @@ func (bl *balancer) pruneLocked() {
 		remote.credit = 0
 		remote.requestedAt = time.Time{}
 		remote.awaitsTentative = false
-		// The state stays while messages are lent, because it counts them.
+		// Keep the state until the last tentative send has ended, because remote.tentative counts the sends.
 		if remote.tentative == 0 {
 			delete(bl.remotes, q)
 		}
 	}
 }
 
-// OfferRemote implements table.Balancer. The message is sent back unless a local consumer takes it now.
+// OfferRemote implements table.Balancer. The message is sent back unless a local consumer takes it immediately.
 func (bl *balancer) OfferRemote(node string, d *delivery.Delivery, b *endpoint.Batch) {
 	d.Assign(bl)
 	bl.mu.Lock()
 	sent := bl.sendLocked(d, true, b)
-	// The message uses one copy of its router's reservation, even if it is sent back. Without a reservation the count
-	// becomes negative, and nothing is stored.
+	// The message uses one credit of the sending router's reservation, even if the message is sent back. If there is no
+	// reservation, p.copies becomes negative, and the map does not change.
 	p := bl.reservations[node]
 	last := false
 	if p.copies--; p.copies > 0 {
@@ -263,15 +274,16 @@ func (bl *balancer) OfferRemote(node string, d *delivery.Delivery, b *endpoint.B
 	}
 	bl.mu.Unlock()
 	if sent {
-		d.ReportProgress(b) // a consumer has it; a fast one's outcome may replace this state
+		// Tell the sending router that a consumer has the message. A fast consumer's outcome may replace this interim state.
+		d.ReportProgress(b)
 		d.Distributed(b)
 	} else {
-		// The other router takes back a copy that had no receiver.
+		// The result NoReceiver makes the sending router requeue the message.
 		d.Finish(delivery.NoReceiver, nil, b)
 		d.Refuse(delivery.NoReceiver, nil, b)
 	}
 	if last {
-		// The reservation has ended, and may have held up local messages or drains.
+		// The reservation has ended, and may have delayed local messages or drains.
 		bl.dispatch()
 	}
 }
@@ -296,8 +308,8 @@ func (bl *balancer) HandleRequest(node string, request CreditRequest) {
 	}
 }
 
-// grantLocked grants the local consumers' credit to other routers, oldest message first, as long as their messages are
-// older than the local ones.
+// grantLocked grants the local consumers' credit to other routers, starting with the router that has the oldest message. It stops
+// when no credit is free, or when a local message is older than the remaining requests.
 func (bl *balancer) grantLocked() {
 	for len(bl.requests) > 0 {
 		var first string
@@ -308,7 +320,7 @@ func (bl *balancer) grantLocked() {
 		}
 		s := bl.requests[first]
 		if bl.waiting.len() > 0 && bl.waiting.first().since.Before(s.since) {
-			// A local message is the oldest, so it gets the credit first.
+			// A local message is the oldest, so the local backlog gets the credit first.
 			return
 		}
 		free := bl.freeLocked()
@@ -316,7 +328,7 @@ func (bl *balancer) grantLocked() {
 			return
 		}
 		delete(bl.requests, first)
-		// The router may use all free credit, but only as much as it has messages waiting is withheld from others.
+		// The router may use all free credit, but only the credit for the router's waiting messages is reserved.
 		if bl.group.peers.GrantCredit(first, bl.address.Name, free) {
 			bl.reservations[first] = reservation{min(free, s.waiting), time.Now()}
 		}
@@ -326,12 +338,11 @@ func (bl *balancer) grantLocked() {
 // allReservedLocked reports whether all local credit is reserved for other routers.
 func (bl *balancer) allReservedLocked() bool { return len(bl.reservations) > 0 && bl.freeLocked() <= 0 }
 
-// freeLocked returns the local consumers' credit, up to maxGrant, minus the reservations. It drops expired
-// reservations.
+// freeLocked returns the local consumers' credit, up to maxGrant, minus the reservations. It also drops expired reservations.
 func (bl *balancer) freeLocked() (free int) {
 	bl.refillLocked()
 	skipsLocal := bl.address.Targets().SkipLocal
-	// The loop runs backwards, because remove moves the last consumer into the freed place.
+	// The loop runs backwards, because remove moves the last consumer into the freed position.
 	for i := len(bl.ready.list) - 1; i >= 0 && free < maxGrant && !skipsLocal; i-- {
 		q := bl.ready.list[i]
 		capacity := q.Capacity(maxGrant - free)
@@ -350,8 +361,8 @@ func (bl *balancer) freeLocked() (free int) {
 	return free
 }
 
-// Drain reports whether a consumer's drain request (2.6.7) may be completed now. If credit is reserved for another
-// router, it returns false and completes the drain later.
+// Drain reports whether a consumer's drain request (2.6.7) may be completed now. If credit is reserved for another router, Drain
+// returns false, and the balancer completes the drain when the reservations have ended.
 func (bl *balancer) Drain(q *subscriber.Subscriber) bool {
 	flows := q.Link.Flows()
 	bl.mu.Lock()

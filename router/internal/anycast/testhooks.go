@@ -4,7 +4,7 @@ package anycast
 
 // TestingState is a snapshot of a balancer.
 type TestingState struct {
-	// Unsettled and Lent count the messages that have no outcome, and those that may come back.
+	// Unsettled counts the messages that have no outcome, and Tentative the messages that another router may still send back.
 	Unsettled, Tentative int
 	// Ready counts the local consumers that are considered for the next message.
 	Ready int

@@ -9,8 +9,9 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// appendPortable appends the changes that turn Posthouse's own message annotations into strings and integers. ActiveMQ 5
-// converts annotations to JMS properties. If one is a timestamp or a map, it loses all of the message's headers, or rejects it.
+// appendPortable appends the changes that convert Posthouse's own message annotations to strings and integers. ActiveMQ 5
+// converts annotations to JMS properties. If an annotation is a timestamp or a map, that broker loses all of the message's
+// headers, or rejects the message.
 func appendPortable(changes []amqp.Change, s *amqp.Sections) []amqp.Change {
 	annotations := s.Map(amqp.SectionMessageAnnotations)
 	for annotations.Next() {
@@ -30,9 +31,9 @@ func appendPortable(changes []amqp.Change, s *amqp.Sections) []amqp.Change {
 	return changes
 }
 
-// appendAppID appends the change that marks the group-id of a message from RabbitMQ as the name of its publisher.
-// RabbitMQ has no message groups, and uses that field for the app_id of AMQP 0-9-1. Without the mark, all messages
-// of one application would form one group, and go to one consumer at a time.
+// appendAppID appends the change that marks the group-id of a message from RabbitMQ as the name of the publishing application.
+// RabbitMQ has no message groups, and uses group-id for the app_id of AMQP 0-9-1. Without the mark, all messages of an
+// application would form one message group, and go to one consumer at a time.
 func appendAppID(changes []amqp.Change, s *amqp.Sections) []amqp.Change {
 	raw, _ := s.Property(amqp.PropertyGroupID)
 	id, _ := raw.Text()

@@ -12,18 +12,20 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// requestedLimits returns the limits that a forwarding rule asks for. Its backlog must outlast any outage, whatever the
-// policy's default for expires-after, and keeps no dropped messages.
+// requestedLimits returns the limits that a forwarding rule requests for its backlog. Unless the rule says otherwise, the backlog
+// keeps no dropped messages and never expires, because it must outlast any outage regardless of the policy's default for
+// expires-after.
 func requestedLimits(rule *model.BrokerRule) model.Limits {
 	return rule.Limits.Or(model.Limits{ExpiresAfterMS: model.Unlimited, KeepDroppedMS: model.Off, LastValue: model.Off})
 }
 
-// backlogNotes tells the operator if a forwarding rule's backlog is a new one, or has other limits than the rule asks
-// for. Unlike the last error, a note outlasts later failures. It is safe for concurrent use.
+// backlogNotes holds the notes that warn the operator when a forwarding rule's backlog was recreated or taken over, or lacks the
+// requested limits. Unlike Status.LastError, a note is not overwritten by later failures. backlogNotes is safe for concurrent
+// use.
 type backlogNotes struct {
 	mu     sync.Mutex
-	id     uint64   // of the subscription at the last attach, or 0
-	origin string   // the note about its latest creation or takeover, or ""
+	id     uint64   // the subscription's ID at the last attach, or 0
+	origin string   // the note about the backlog's latest creation or takeover, or ""
 	notes  []string // replaced, never modified
 }
 
@@ -43,7 +45,8 @@ func (b *backlogNotes) attached(rule *model.BrokerRule, response map[amqp.Symbol
 	encoded, _ := response[wire.PropForwardNotice].([]byte)
 	notice, err := model.ParseStamp(encoded)
 	hasTakenOver := err == nil && notice.Takeover == notice.Link
-	// A new rule with the mode in creates its backlog by attaching. One with the mode out has had it from the start.
+	// A new rule with the mode in creates its backlog by attaching, so creation is normal there. With the mode out, the backlog
+	// exists from the start, so creation means that the backlog was lost.
 	isReplaced := (b.id != 0 && b.id != id) || (created && rule.Mode == model.BrokerOut)
 	switch {
 	case hasTakenOver && rule.Mode == model.BrokerIn:
@@ -62,7 +65,8 @@ func (b *backlogNotes) attached(rule *model.BrokerRule, response map[amqp.Symbol
 	return slices.DeleteFunc(slices.Clone(b.notes), func(note string) bool { return slices.Contains(known, note) })
 }
 
-// withSiteAdvice replaces a hub's advice to remove a backlog that has another pattern, because that may be another site's.
+// withSiteAdvice rewrites the error that a hub returns when the backlog exists with another pattern. The hub advises removing the
+// backlog, which is unsafe because the backlog may belong to another site.
 func withSiteAdvice(err *amqp.Error) *amqp.Error {
 	problem, _, found := strings.Cut(err.Description, "; correct the address, use another name, or remove the subscription first")
 	if !found {

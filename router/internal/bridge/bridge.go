@@ -25,24 +25,24 @@ import (
 const (
 	dialTimeout   = 5 * time.Second
 	attachTimeout = 10 * time.Second // includes TLS, SASL and the open
-	idleTimeout   = 20 * time.Second // a broker that is silent for this long is down
+	idleTimeout   = 20 * time.Second // a broker that is silent for this long counts as down
 	maxRetryPause = 2 * time.Second  // between two rounds over the broker's URLs
-	// stopTimeout is how long a bridge that stops waits for outcomes. The source redelivers the other messages.
+	// stopTimeout is how long a stopping bridge waits for outcomes. The source redelivers the messages that remain unsettled.
 	stopTimeout  = time.Second
 	closeTimeout = time.Second
 )
 
-// ownRouter is the peer of the connection to the bridge's own router.
+// ownRouter is the handler.peer of the connection to the bridge's own router.
 const ownRouter = "Posthouse"
 
-// bridge keeps one direction of a rule connected.
+// bridge runs one direction of a rule, and reconnects after failures.
 type bridge struct {
 	cfg   *Config
 	spec  model.Bridge
 	stats *stats
 	stop  context.CancelFunc
 
-	alias string // for the next forwarder; owned by run
+	alias string // the next forwarder.alias; owned by run
 }
 
 func newBridge(cfg *Config, spec model.Bridge) *bridge {
@@ -54,13 +54,14 @@ func newBridge(cfg *Config, spec model.Bridge) *bridge {
 	}}
 }
 
-// failure is why a pair of connections has ended.
+// failure is the reason why a relay's pair of connections has ended.
 type failure struct {
 	cause Cause
 	text  string
 }
 
-// run relays messages until ctx is done. It stays with a URL until that fails, and then tries the others in turn.
+// run relays messages until ctx is done. The bridge uses a URL until that URL fails, and then tries the broker's other URLs in
+// turn.
 func (b *bridge) run(ctx context.Context) {
 	if b.spec.Broker == nil {
 		b.stats.setState(Down, "")
@@ -70,7 +71,7 @@ func (b *bridge) run(ctx context.Context) {
 	urls := b.spec.Broker.URLs
 	current := 0
 	syncutil.Retry(ctx, maxRetryPause, nil, func() {
-		var failures []string // of this round; one URL's error must not hide another's
+		var failures []string // of this round, so that one URL's error does not hide another's
 		for len(failures) < len(urls) {
 			f := b.connectAndRelay(ctx, urls[current])
 			if ctx.Err() != nil {
@@ -83,7 +84,7 @@ func (b *bridge) run(ctx context.Context) {
 			current = (current + 1) % len(urls)
 			failures = append(failures, f.text)
 			if f.cause == causeLost {
-				// This URL did work, so its loss is reported at once and the round ends. The next round starts at the
+				// This URL was working, so report the lost connection immediately and end the round. The next round starts at the
 				// next URL.
 				b.stats.recordError(f.cause, f.text)
 				return
@@ -95,13 +96,15 @@ func (b *bridge) run(ctx context.Context) {
 	})
 }
 
-// connectAndRelay relays messages over one pair of connections. It returns nil if ctx ends the relaying, or if it has
-// disconnected to revoke its credit at the broker because the last receiver has left. A flow would suffice for that,
-// but the broker would keep the bridge as its active consumer, and the parked messages would stay unsettled. It also
-// returns nil if a forwarding rule has diverged.
+// connectAndRelay relays messages over one pair of connections. It returns nil if the bridge disconnected on purpose:
+//   - ctx is done.
+//   - A forwarding rule has diverged (see forwarder.diverged).
+//   - The last receiver has left, so the bridge must revoke its credit at the broker. A flow would revoke the credit too, but the
+//     broker would keep the bridge as its active consumer, and the parked messages would stay unsettled.
 func (b *bridge) connectAndRelay(ctx context.Context, url string) *failure {
 	if b.spec.Rule.Forward && b.cfg.Router.Formation() == "" {
-		// The hub would take the messages for those of another site, and could store some twice.
+		// The formation identifies this site. Without the formation, the hub would attribute the messages to another site, and
+		// could store some messages twice.
 		return &failure{causeConnect, "this node is still starting"}
 	}
 	if f := b.checkQueueExists(ctx, url); f != nil {
@@ -114,14 +117,14 @@ func (b *bridge) connectAndRelay(ctx context.Context, url string) *failure {
 	r := newRelay(b, url)
 	var conns connections
 	defer func() {
-		r.close() // after the connections, whose handlers use it
+		r.close() // after the connections, whose handlers use r
 		if r.forwarder.hasDiverged() {
 			b.alias = rand.Text()
 		}
 	}()
 	defer conns.close()
 
-	// The broker comes first, because publishers get credit as soon as the bridge consumes at the router.
+	// Attach to the broker first, because publishers get credit as soon as the bridge consumes at the router.
 	remote := conns.open(nc, cfg, url, r, b.brokerAttach(r.forwarder), b.spec.Direction == model.BrokerOut)
 	if f := remote.awaitAttach(ctx); f != nil {
 		return f
@@ -147,7 +150,7 @@ func (b *bridge) connectAndRelay(ctx context.Context, url string) *failure {
 		}
 	}
 	select {
-	// The relay stops in order: messages in flight get some time for their outcomes, so that they are not sent twice.
+	// Stop gracefully: wait briefly for the outcomes of the messages in flight, so that the messages are not sent twice.
 	case <-r.stop():
 	case <-remote.failed:
 	case <-local.failed:
@@ -157,8 +160,8 @@ func (b *bridge) connectAndRelay(ctx context.Context, url string) *failure {
 	return nil
 }
 
-// checkQueueExists returns a failure if the bridge would send to a queue of RabbitMQ 3 that does not exist. That broker
-// accepts such a link, and accepts and discards its messages. It does refuse a receiver.
+// checkQueueExists returns a failure if the bridge would send to a RabbitMQ 3 queue that does not exist. RabbitMQ 3 accepts a
+// sender to a missing queue, and then accepts and discards the messages. A receiver is refused, so the check attaches a receiver.
 func (b *bridge) checkQueueExists(ctx context.Context, url string) *failure {
 	address := b.spec.Rule.BrokerAddress
 	if b.spec.Direction != model.BrokerOut || !strings.HasPrefix(address, "/amq/queue/") {
@@ -174,12 +177,13 @@ func (b *bridge) checkQueueExists(ctx context.Context, url string) *failure {
 	probe.Source.Address = address
 	f := conns.open(nc, cfg, url, newRelay(b, url), probe, false).awaitAttach(ctx)
 	if f != nil && f.cause == causeAttach && !strings.Contains(f.text, string(amqp.ErrCondNotFound)) {
-		return nil // the user may only write to the queue, or it has an exclusive consumer
+		return nil // the user may only write to the queue, or the queue has an exclusive consumer
 	}
 	return f
 }
 
-// name is the container-id and the link name. It is the same at every node, because brokers name durable subscriptions so.
+// name returns the container-id and the link name. The name is the same at every node, because brokers identify a durable
+// subscription by these two values.
 func (b *bridge) name() string {
 	return "posthouse-" + b.spec.Rule.Name + "-" + string(b.spec.Direction)
 }
@@ -188,11 +192,11 @@ func (b *bridge) config() endpoint.Config {
 	cfg := b.cfg.Limits
 	cfg.ContainerID = b.name()
 	if b.spec.Rule.Forward {
-		// The hub lists its sites by this.
+		// The hub lists its sites by container-id.
 		cfg.ContainerID += "-" + b.spec.Broker.Site
-		// The target judges the size. A message that exceeded a limit here would end the link, again and again.
+		// Only the target checks the message size. A message that exceeded a limit here would end the link on every redelivery.
 		cfg.MaxMessageSize = math.MaxInt64
-		// A client's session window would limit the rate over a long round trip, at either end.
+		// The session window of an ordinary client would limit throughput over a long round trip, at either end.
 		cfg.WindowBytes = maxUnsentBytes
 		cfg.OfferedCapabilities = []amqp.Symbol{wire.CapabilityForward}
 	}
@@ -238,7 +242,8 @@ func (b *bridge) newAttach() amqp.Attach {
 	return amqp.Attach{Name: b.name(), SndSettleMode: amqp.SenderUnsettled, Source: &amqp.Source{}, Target: &amqp.Target{}}
 }
 
-// brokerAttach returns the attach for the broker. The terminus is durable, or RabbitMQ 3 would declare a transient queue.
+// brokerAttach returns the attach for the broker. The terminus is durable, because RabbitMQ 3 would otherwise declare a transient
+// queue.
 func (b *bridge) brokerAttach(f *forwarder) amqp.Attach {
 	if f != nil {
 		return f.attach(b.newAttach(), b.spec.Direction == model.BrokerOut)
@@ -251,8 +256,8 @@ func (b *bridge) brokerAttach(f *forwarder) amqp.Attach {
 	if b.spec.Direction == model.BrokerOut {
 		a.Target = &amqp.Target{Address: rule.BrokerAddress, Durable: amqp.DurabilityConfiguration, Capabilities: capabilities}
 	} else {
-		// A subscription to a topic must collect messages while the rule is away (3.5.6). A closing detach would still
-		// delete it (2.6.6), so a bridge only ever closes its connection.
+		// A subscription to a topic must collect messages while the bridge is disconnected (3.5.6). A closing detach would still
+		// delete the subscription (2.6.6), so a bridge closes only its connection, never its link.
 		a.Source = &amqp.Source{
 			Address: rule.BrokerAddress, Durable: amqp.DurabilityConfiguration, ExpiryPolicy: amqp.ExpireNever, Capabilities: capabilities,
 		}
@@ -260,8 +265,9 @@ func (b *bridge) brokerAttach(f *forwarder) amqp.Attach {
 	return a
 }
 
-// adaptToPosthouse withdraws the expiry policy never, unless the rule says that it reads a topic. Posthouse would
-// create a durable subscription even on a queue, so the rule would copy the queue's messages instead of taking them.
+// adaptToPosthouse removes the expiry policy "never" from source, unless the rule says that it reads a topic. With that policy,
+// Posthouse would create a durable subscription even on a queue, and the rule would copy the queue's messages instead of
+// consuming from the queue.
 func adaptToPosthouse(source *amqp.Source) {
 	if !slices.Contains(source.Capabilities, "topic") {
 		source.ExpiryPolicy = ""
@@ -308,7 +314,7 @@ type connections struct {
 	wg  sync.WaitGroup
 }
 
-// open runs a connection with one link for r. peer names the other end in errors.
+// open starts a connection with one link for r. peer names the other end in errors.
 func (cs *connections) open(nc net.Conn, cfg endpoint.Config, peer string, r *relay, attach amqp.Attach, sends bool) *handler {
 	h := &handler{relay: r, peer: peer, attach: attach, sends: sends, attached: make(chan struct{}), failed: make(chan *failure, 1)}
 	c := endpoint.Client(nc, cfg, h)
@@ -320,7 +326,7 @@ func (cs *connections) open(nc net.Conn, cfg endpoint.Config, peer string, r *re
 func (cs *connections) close() {
 	for _, c := range cs.all {
 		if c.Remote() == nil {
-			// The peer has not sent its open, so waiting for its close would be pointless.
+			// The peer has not sent an open frame, so do not wait for a close frame.
 			c.Abort()
 		} else {
 			c.Close(nil)
@@ -354,7 +360,7 @@ func (h *handler) awaitAttach(ctx context.Context) *failure {
 	return &failure{causeConnect, fmt.Sprintf("%s: no response within %v", h.peer, attachTimeout)}
 }
 
-// fail reports that the link, its session or the connection has ended. err is nil if the peer gave no reason.
+// fail reports that the link, the session or the connection has ended. err is nil if the peer gave no reason.
 func (h *handler) fail(err error) {
 	// The cause is the step that the connection had reached.
 	f := &failure{causeConnect, h.peer + ": "}
@@ -378,7 +384,7 @@ func (h *handler) fail(err error) {
 
 var errNoReason = errors.New("closed by peer without a reason")
 
-// failWith is fail for an error that may be nil.
+// failWith calls fail, converting a nil *amqp.Error to a nil error.
 func (h *handler) failWith(err *amqp.Error) {
 	if err == nil {
 		h.fail(nil)
@@ -387,8 +393,8 @@ func (h *handler) failWith(err *amqp.Error) {
 	}
 }
 
-// errOwnCluster refuses a broker that is a node of the rule's own cluster. Its outcomes say nothing about a broker: a topic
-// accepts a message that no one receives, and the rule discards one that returns to it.
+// errOwnCluster refuses a broker URL that points to a node of the rule's own cluster. The outcomes of such a node are misleading:
+// a topic accepts a message that has no receiver, and the rule discards a message that loops back.
 var errOwnCluster = errors.New("this is a node of the rule's own cluster, not a broker; correct the broker's `urls` in the manifest")
 
 // Opened attaches the link.
@@ -426,7 +432,7 @@ func (h *handler) Opened(c *endpoint.Conn, open *amqp.Open) {
 	}
 }
 
-// adaptToRabbitMQ must be called before the link is attached.
+// adaptToRabbitMQ enables the workarounds for RabbitMQ. It must be called before the link is attached.
 func (h *handler) adaptToRabbitMQ() {
 	h.relay.trace.isRabbitMQ = true
 	if isRabbitExchange(h.attach.Source.Address) {
@@ -439,7 +445,7 @@ func (h *handler) adaptToRabbitMQ() {
 // Attached passes the link to the relay.
 func (h *handler) Attached(l endpoint.Link) {
 	if l.Pending() {
-		// The peer has started a link of its own, which BaseHandler refuses.
+		// The peer has initiated another link, which BaseHandler refuses.
 		h.BaseHandler.Attached(l)
 		return
 	}
@@ -463,7 +469,7 @@ func (h *handler) Detached(l endpoint.Link, d endpoint.Detached) {
 	}
 }
 
-// Ended closes the connection, which is of no use without its session.
+// Ended closes the connection, because the bridge uses only one session.
 func (h *handler) Ended(s *endpoint.Session, err *amqp.Error) {
 	if err != nil {
 		h.fail(err)

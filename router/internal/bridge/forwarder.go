@@ -14,26 +14,27 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// forwarder is the part of a relay that is particular to a forwarding rule; see DESIGN.md. Its state ends with the
-// connections.
+// forwarder is the part of a relay that is specific to a forwarding rule; see DESIGN.md. Each pair of connections gets a new
+// forwarder.
 type forwarder struct {
 	spec           *model.Bridge
 	installation   uint64 // see wire.PropForward
 	source, target side   // fixed once the hub's open frame has arrived
 
-	// alias extends the source's name, so that the target takes it for a new one. It is empty until a relay has diverged.
+	// alias is a random suffix of the source's name, which makes the target treat the source as new. The alias is empty until a
+	// relay has diverged.
 	alias string
 	// relay.mu guards the following fields.
 	chains            chains
-	generation, floor uint64 // the latest that the source has stamped
-	diverged          bool   // the target has had other messages with the source's numbers
+	generation, floor uint64 // the latest values in the source's stamps
+	diverged          bool   // The source reuses message numbers that the target has already seen; see decideStale.
 }
 
 // side is one of the two clusters.
 type side struct {
-	cluster string // its entry in wire.AnnotationVia
-	prefix  string // of its addresses
-	pattern string // with the prefix
+	cluster string // the cluster's entry in wire.AnnotationVia
+	prefix  string // of the rule's addresses in this cluster
+	pattern string // includes the prefix
 }
 
 func newForwarder(spec *model.Bridge, formation, alias string) *forwarder {
@@ -57,7 +58,7 @@ func shortHash(s string) string {
 var errNoHub = errors.New("this is not a member or interior router of a running Posthouse cluster, so it cannot forward; " +
 	"correct the broker's `urls` in the manifest, or use a rule without `forward` for another broker")
 
-// hubOpened checks the hub's open frame, and notes which cluster it is.
+// hubOpened checks the hub's open frame, and records the identity of the hub's cluster.
 func (f *forwarder) hubOpened(open *amqp.Open) error {
 	formation, _ := open.Properties[wire.PropFormation].(string)
 	if formation == "" || !slices.Contains(open.OfferedCapabilities, wire.CapabilityForward) {
@@ -79,7 +80,8 @@ func (f *forwarder) attach(a amqp.Attach, toTarget bool) amqp.Attach {
 	rule := &f.spec.Rule
 	if toTarget {
 		a.Properties = map[amqp.Symbol]any{
-			// A broker's URL may come to name another hub, whose subscriptions have the same IDs.
+			// The name includes the source cluster, because a broker's URL may later point to another hub, whose subscriptions
+			// have the same IDs.
 			wire.PropForwardSource:          f.spec.Broker.ID + " " + f.source.cluster + f.alias,
 			wire.PropForwardPattern:         f.target.pattern,
 			wire.PropForwardReverseBacklogs: strings.Join(f.spec.ReverseBacklogs, "\n"),
@@ -88,7 +90,7 @@ func (f *forwarder) attach(a amqp.Attach, toTarget bool) amqp.Attach {
 	}
 	a.Source.Address = f.source.pattern
 	if f.spec.Direction == model.BrokerIn && strings.HasPrefix(a.Source.Address, "/") {
-		a.Source.Address = "/" + a.Source.Address // the hub strips one
+		a.Source.Address = "/" + a.Source.Address // the hub strips one leading slash
 	}
 	if rule.Selector != "" {
 		a.Source.Filter = selectorFilter(rule.Selector)
@@ -106,9 +108,10 @@ func (f *forwarder) attach(a amqp.Attach, toTarget bool) amqp.Attach {
 	return a
 }
 
-// edit is trace.forward for a forwarding rule. It fills in m, and returns an error if the message cannot be sent.
+// edit is the equivalent of trace.forward for a forwarding rule. It fills in m, and returns an error if the message cannot be
+// sent.
 func (f *forwarder) edit(m *message, payload []byte, format uint32) (head, tail []byte, _ loop, _ *amqp.Error) {
-	m.address = f.target.pattern // until the message tells more
+	m.address = f.target.pattern // until the message's own address is known
 	var s amqp.Sections
 	if format != wire.FormatAMQP || content.ScanHead(&s, payload) != nil {
 		return nil, nil, notLooped, amqp.Errorf(amqp.ErrCondDecodeError, "the message is not in the standard format (message-format %#x)", format)
@@ -119,7 +122,7 @@ func (f *forwarder) edit(m *message, payload []byte, format uint32) (head, tail 
 	}
 	bare, hasPrefix := strings.CutPrefix(address, f.source.prefix)
 	stamp, err := wire.ReadStamp(&s)
-	// The bridge has all permissions at its own router, so it must not trust a hub with the address.
+	// The bridge has all permissions at its own router, so it must check the address that a hub supplies.
 	if err != nil || stamp.IsNotice() || !hasPrefix || !model.Subscribes(f.spec.Rule.Address, bare) {
 		return nil, nil, notLooped, amqp.Errorf(amqp.ErrCondNotAllowed, "a message of %.200q has no stamp, or is outside the pattern", address)
 	}
@@ -132,7 +135,8 @@ func (f *forwarder) edit(m *message, payload []byte, format uint32) (head, tail 
 	}
 	stamp.After = f.chains.add(m)
 	if len(via) == 0 {
-		// Drops from further up travel with the messages from there, so they do not return to where they happened.
+		// This message originates at the source. Upstream drop totals travel only with messages from upstream clusters, so that
+		// the totals do not return to the cluster that dropped the messages.
 		stamp.Drops.Upstream = 0
 	}
 	via = slices.Concat([]string{shortHash(m.address)}, via, []string{f.source.cluster})
@@ -152,8 +156,9 @@ func (f *forwarder) edit(m *message, payload []byte, format uint32) (head, tail 
 	return head, s.Tail(), notLooped, nil
 }
 
-// visitedClusters returns the clusters in a message's wire.AnnotationVia, which begins with a hash of the address that the
-// message was forwarded to. At any other address it is a dead letter, which is news to those clusters.
+// visitedClusters returns the clusters in a message's wire.AnnotationVia. The annotation begins with a hash of the address that
+// the message was forwarded to. If address differs, the message has become a dead letter, which no other cluster has seen, so the
+// result is nil.
 func visitedClusters(s *amqp.Sections, address string) []string {
 	entries := strings.Fields(annotationText(s, wire.AnnotationVia))
 	if len(entries) == 0 || entries[0] != shortHash(address) {
@@ -162,7 +167,7 @@ func visitedClusters(s *amqp.Sections, address string) []string {
 	return entries[1:]
 }
 
-// observe notes how far the source has come. f may be nil.
+// observe records the source's latest generation and floor. f may be nil.
 func (f *forwarder) observe(stamp *model.Stamp) {
 	switch {
 	case f == nil:
@@ -174,13 +179,14 @@ func (f *forwarder) observe(stamp *model.Stamp) {
 	}
 }
 
-// hasDiverged reports whether the relay must end, so that the next can begin with a new alias. f may be nil.
+// hasDiverged reports whether the relay must end, so that the next relay can use a new alias. f may be nil.
 func (f *forwarder) hasDiverged() bool { return f != nil && f.diverged }
 
-// decideStale is decide for a message that the target takes for an old one.
+// decideStale returns the decision for a message that the target has refused as stale. If the message is still in the source's
+// backlog, the source must be reusing message numbers, so the forwarder has diverged.
 func (f *forwarder) decideStale(stamp *model.Stamp) decision {
 	if stamp.Generation < f.generation || stamp.Number <= f.floor {
-		// The source has given the message up, and a later one has told the target so.
+		// The message has left the source's backlog, and the target has learned that from a later stamp.
 		return decision{outcome: amqp.Released{}}
 	}
 	f.diverged = true
@@ -198,7 +204,7 @@ func (f *forwarder) decide(m *message, state amqp.DeliveryState) decision {
 		case isRejectedPermanently(rejection.Error):
 			return decision{outcome: state, problem: fmt.Sprintf("a message to %q cannot be forwarded, and is rejected: %s", address, reason)}
 		case code == model.ReasonOutOfOrder.String():
-			// The refusal of an earlier message has the cause.
+			// An earlier message was refused, and that refusal has already reported the cause.
 			return decision{outcome: amqp.Released{}}
 		case code == model.ReasonStale.String():
 			return f.decideStale(&m.stamp)
@@ -210,7 +216,7 @@ func (f *forwarder) decide(m *message, state amqp.DeliveryState) decision {
 	return decision{outcome: amqp.Released{}, pause: true, problem: fmt.Sprintf("the rule waits at a message to %q: %s", address, reason)}
 }
 
-// isRejectedPermanently reports whether the target's rejection concerns one message or address, and waiting would not end it.
+// isRejectedPermanently reports whether the target's rejection concerns a single message or address, and a retry would not help.
 func isRejectedPermanently(err *amqp.Error) bool {
 	isBadAddress := err.Condition == amqp.ErrCondNotAllowed || err.Condition == amqp.ErrCondResourceDeleted
 	return isPermanent(err) || isBadAddress || isSubscribersRejection(err)

@@ -16,15 +16,15 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// pollInterval is how often a Manager looks for changed assignments, and a bridge for changed receivers.
+// pollInterval is how often a Manager checks for changed assignments, and how often a bridge checks for receivers.
 const pollInterval = 200 * time.Millisecond
 
-// Router is the router that runs the bridges. Only Serve blocks. The methods after it describe the address to which an
-// attached bridge from a broker publishes.
+// Router is the router that runs the bridges. Only Serve blocks. HasReceiver, Waiting and IsTopic describe the address to which
+// an attached bridge with the direction in publishes.
 type Router interface {
 	// Formation returns the wire.PropFormation of the router's cluster.
 	Formation() string
-	// Serve serves the router's end of a bridge's connection, and returns when that has ended.
+	// Serve serves the router's end of a bridge's connection, and returns when the connection has ended.
 	Serve(net.Conn, *model.Bridge)
 	// HasReceiver reports whether a consumer or the store wants the address's messages.
 	HasReceiver(*model.Bridge) bool
@@ -34,12 +34,12 @@ type Router interface {
 	IsTopic(*model.Bridge) bool
 }
 
-// Config connects a Manager with its router.
+// Config connects a Manager to its router.
 type Config struct {
-	// Limits has the frame, message and memory limits of all connections. Its Budget must not be nil.
+	// Limits has the frame, message and memory limits of all connections. Limits.Budget must not be nil.
 	Limits endpoint.Config
 	Router Router
-	// Dial connects to a host:port, below any TLS.
+	// Dial connects to a host:port. The bridge adds TLS itself.
 	Dial func(ctx context.Context, address string) (net.Conn, error)
 
 	Logger     *slog.Logger
@@ -72,7 +72,7 @@ func NewManager(cfg Config) *Manager {
 // SetAssigned sets the function that returns the bridges to run. It must be called before Run.
 func (m *Manager) SetAssigned(assigned func() []model.Bridge) { m.assigned = assigned }
 
-// Run starts and stops bridges as they are assigned. It returns when ctx is done and all have stopped.
+// Run starts and stops bridges as the assignments change. It returns when ctx is done and all bridges have stopped.
 func (m *Manager) Run(ctx context.Context) {
 	var wg sync.WaitGroup
 	defer wg.Wait()
@@ -82,8 +82,7 @@ func (m *Manager) Run(ctx context.Context) {
 			k := key{spec.Rule.Name, spec.Direction}
 			b := m.running[k]
 			if b == nil || !reflect.DeepEqual(b.spec, spec) {
-				// The rule is new, or it or its broker has changed. The loop below stops the bridge that this one
-				// replaces.
+				// The rule is new, or the rule or its broker has changed. The loop below stops the replaced bridge.
 				var bridgeCtx context.Context
 				b = newBridge(&m.cfg, spec)
 				bridgeCtx, b.stop = context.WithCancel(ctx)

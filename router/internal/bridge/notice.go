@@ -10,40 +10,41 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// noticeRetryDelay is how long a notice waits after the target has refused one.
+// noticeRetryDelay is the delay before the next notice after the target has refused a notice.
 const noticeRetryDelay = 3 * time.Second
 
-// notifier tells the target of the source's drops without waiting for a message; see "Notices" in DESIGN.md. It sends one
-// notice at a time, and is the Cookie of that delivery. relay.mu guards it. The zero value has nothing to send.
+// notifier reports the source's drops to the target, even when no message is being forwarded; see "Notices" in DESIGN.md. At most
+// one notice is in flight, and the notifier is the Cookie of that delivery. relay.mu guards the notifier. The zero value has
+// nothing to send.
 type notifier struct {
 	latest   *model.Stamp // nil until the source has reported its state
-	isDue    bool         // the target may lack the drops of latest
+	isDue    bool         // the target may not know latest.Drops yet
 	inFlight bool
 	retryAt  time.Time
 }
 
-// update takes the source's latest notice. The first is due even without drops, because the backlog may be a new one.
+// update records the source's latest notice. The first notice is due even without drops, because the backlog may be new.
 func (n *notifier) update(stamp model.Stamp) {
-	stamp.Drops.Upstream = 0 // they might return to where they happened; see forwarder.edit
+	stamp.Drops.Upstream = 0 // Upstream totals could return to the cluster that dropped the messages; see forwarder.edit.
 	if n.latest == nil || n.latest.Drops != stamp.Drops {
 		n.isDue = true
 	}
 	n.latest = &stamp
 }
 
-// send sends a notice if one is due.
+// send sends the latest notice if it is due.
 func (n *notifier) send(target *endpoint.Sender, spec *model.Bridge, b *endpoint.Batch) {
 	if !n.isDue || n.inFlight || time.Now().Before(n.retryAt) {
 		return
 	}
-	// These are all names that the operator gives, so they are the same after the site is installed again.
+	// The operator chooses all of these names, so the result stays the same when the site is reinstalled.
 	backlog := strings.Join([]string{spec.Broker.Site, spec.Rule.Broker, spec.Rule.Owner, spec.Rule.Backlog()}, "\n")
 	notice := amqp.Message{DeliveryAnnotations: amqp.Map{
 		{Key: wire.AnnotationStamp, Value: n.latest.Append(nil)},
 		{Key: wire.AnnotationBacklog, Value: backlog},
 	}}
 	if _, err := target.Send(&endpoint.Outgoing{Tail: notice.Append(nil), Cookie: n}, b); err != nil {
-		return // it stays due until the link has credit, or the next relay sends its own
+		return // retried when the link has credit, or by the next relay
 	}
 	n.isDue = false
 	n.inFlight = true
@@ -58,7 +59,7 @@ func (n *notifier) completed(state amqp.DeliveryState) {
 	}
 }
 
-// sourceReported takes the properties of the source's attach response or flow.
+// sourceReported passes the notice in the properties of the source's attach response or flow to the notifier.
 func (r *relay) sourceReported(properties map[amqp.Symbol]any, b *endpoint.Batch) {
 	encoded, hasNotice := properties[wire.PropForwardNotice].([]byte)
 	if r.forwarder == nil || !hasNotice {

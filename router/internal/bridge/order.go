@@ -7,25 +7,29 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// A forwarding rule has many messages in flight, and none may overtake an earlier one of its address that is refused. So
-// each names the one before it, and the target refuses it unless it has taken that one. After a refusal the whole rule
-// rewinds, as in go-back-N:
+// A forwarding rule has many messages in flight. If the target refuses a message, no later message of the same address may
+// overtake it. Each message therefore names its predecessor in Stamp.After, and the target refuses a message whose predecessor it
+// has not accepted. After a refusal the whole rule rewinds, as in go-back-N:
+//  1. The relay drains the source's credit, and waits for the outcomes of the messages in flight.
+//  2. The relay releases all messages that the target has not accepted, at once.
+//  3. After a pause, the relay grants credit for one message, and the source resends the oldest. The window then doubles with
+//     each round trip.
 //
-//  1. It drains the source's credit, and waits for the outcomes of the messages in flight.
-//  2. It releases the messages that the target has not taken, all at once.
-//  3. After a pause it asks for one message, which is the oldest. Its window doubles with each round trip.
+// For example, messages 1 to 5 of an address are in flight, and the target refuses 3 because a backlog is full. The target then
+// refuses 4 and 5 as out of order. The relay releases 3 to 5, and requests 3 again after a pause of 100 ms.
 
-// chains has the messages of each address that the target has yet to take, oldest first. No list is empty.
+// chains holds, for each address, the messages that the target has not accepted yet, oldest first. No list is empty.
 type chains map[string][]*message
 
-// add returns the model.Stamp.After of a message that the source has just sent.
+// add appends a message that the source has just sent to the chain of its address, and returns the message's model.Stamp.After.
 func (c chains) add(m *message) (after uint64) {
 	chain := c[m.address]
 	if len(chain) > 0 {
 		last := &chain[len(chain)-1].stamp
 		after = last.Checksum
 		if m.stamp.Generation == last.Generation && m.stamp.Number <= last.Number {
-			// The source may be repeating a message that the target has. To follow that one would prove nothing.
+			// The source may be resending a message that the target already has. Such a message must not become a predecessor,
+			// because the target's check would pass even if an earlier message in the chain was refused.
 			return after
 		}
 	}
@@ -33,7 +37,7 @@ func (c chains) add(m *message) (after uint64) {
 	return after
 }
 
-// remove forgets a message that will not come again.
+// remove removes a message that the source will not resend.
 func (c chains) remove(m *message) {
 	chain := c[m.address]
 	switch i := slices.Index(chain, m); {
@@ -47,10 +51,10 @@ func (c chains) remove(m *message) {
 	}
 }
 
-// isRewinding reports whether a forwarding rule has messages that it has yet to release.
+// isRewinding reports whether a forwarding rule holds messages that wait to be released at the end of a rewind.
 func (r *relay) isRewinding() bool { return r.forwarder != nil && len(r.deferredOutcomes) > 0 }
 
-// rewindLocked keeps a message for the end of a rewind, which it begins if necessary.
+// rewindLocked defers the release of m until the end of the rewind, and begins a rewind if necessary.
 func (r *relay) rewindLocked(m *message, b *endpoint.Batch) {
 	if !r.isRewinding() {
 		r.draining = r.source.Drain(b)
@@ -58,9 +62,9 @@ func (r *relay) rewindLocked(m *message, b *endpoint.Batch) {
 	r.deferredOutcomes = append(r.deferredOutcomes, deferredOutcome{m.ref, amqp.Released{}})
 }
 
-// finishRewindLocked ends a rewind once no message is on its way from the source or to the target.
+// finishRewindLocked ends a rewind once no message is in flight from the source or to the target.
 func (r *relay) finishRewindLocked() {
-	// A relay that stops has revoked its credit, but may still get messages.
+	// A stopping relay has revoked its credit, but messages may still arrive.
 	sourceIsQuiet := r.credit == 0 && !r.draining && r.stopped == nil
 	if r.isRewinding() && sourceIsQuiet && r.unsettled == len(r.deferredOutcomes) {
 		r.sendReturnsLocked()

@@ -10,14 +10,14 @@ import (
 
 // decision is what a relay does with a message that the target has not accepted.
 type decision struct {
-	outcome amqp.DeliveryState // for the source
-	resend  bool               // keep the message and send it again instead, if the relay still has its bytes
-	park    bool               // leave it unsettled instead, and do not send it again
+	outcome amqp.DeliveryState // the outcome to give to the source
+	resend  bool               // Resend the message instead of settling it, if the relay still has the bytes.
+	park    bool               // leave the message unsettled, and do not resend it
 	pause   bool
-	problem string // for the bridge's last error; empty if the outcome is routine
+	problem string // for Status.LastError; empty if the outcome is routine
 }
 
-// decide returns the decision for a target's outcome. A state that is no outcome counts as released.
+// decide returns the decision for a target's outcome. A delivery state that is not an outcome counts as released.
 func decide(spec *model.Bridge, state amqp.DeliveryState) decision {
 	if !wire.IsOutcome(state) {
 		state = amqp.Released{}
@@ -25,26 +25,26 @@ func decide(spec *model.Bridge, state amqp.DeliveryState) decision {
 	if spec.Direction == model.BrokerIn {
 		return decideIn(state)
 	}
-	// The target is the broker. The source is a queue or durable subscription if Rule.Stored, and else a publisher.
+	// The target is the broker. The source is a queue or durable subscription if Rule.Stored is true, and otherwise a publisher.
 	d := decision{outcome: state, problem: "the broker " + describe(state)}
 	rejection, rejected := state.(amqp.Rejected)
 	full := rejection.Error != nil && rejection.Error.Condition == amqp.ErrCondResourceLimitExceeded
 	switch {
 	case !spec.Rule.Stored() && !rejected:
-		// A publisher waits for the outcome. The wrapper carries the broker's released or modified to it through the
-		// routers.
+		// A publisher waits for the outcome. The wrapper carries the broker's released or modified outcome through the routers to
+		// that publisher.
 		d.outcome = wire.WrapBrokerOutcome(state)
 		d.pause = true
 	case !spec.Rule.Stored():
-		// The publisher gets the rejection. Only a full broker would refuse the next message too.
+		// The publisher gets the rejection. Pause only if the broker is full, because the next message would then be refused too.
 		d.pause = full
 	case rejected && !full:
-		// The store would drop a rejected message, but RabbitMQ also rejects when a queue is full. A failed delivery leaves
-		// the decision to max-deliveries.
+		// The store would drop a rejected message, but the message may be fine, because RabbitMQ also rejects when a queue is
+		// full. Report a failed delivery instead, so that max-deliveries decides.
 		d.outcome = amqp.Modified{DeliveryFailed: true}
 		d.pause = true
 	default:
-		// The broker is full or has returned the message. That is no fault of the message, so it counts no failure.
+		// The broker is full or has returned the message. The message is not at fault, so no failure is counted.
 		d.outcome = amqp.Released{}
 		d.pause = true
 	}
@@ -67,24 +67,25 @@ func decideIn(state amqp.DeliveryState) decision {
 		}
 		return decision{outcome: amqp.Rejected{Error: &original}}
 	}
-	// The broker might discard a rejected message, and one that is released on every attempt uses up its delivery limit.
+	// Avoid returning the message to the broker. The broker might discard a rejected message, and releasing the message on every
+	// attempt would exhaust the broker's delivery limit.
 	if isPermanent(rejection.Error) {
 		return decision{park: true, problem: "Posthouse " + describe(state) + "; it stays at the broker"}
 	}
 	return decision{outcome: amqp.Released{}, resend: true, pause: true, problem: "Posthouse " + describe(state)}
 }
 
-// isSubscribersRejection reports whether an application has seen a message and rejected it.
+// isSubscribersRejection reports whether err comes from an application that received the message, and not from a router.
 func isSubscribersRejection(err *amqp.Error) bool {
 	if err == nil || err.Info[wire.InfoBySubscriber] == nil {
 		return false
 	}
-	// With these reasons a router has rejected the subscriber's copy, without sending it.
+	// These reasons mean that a router rejected the subscriber's copy without delivering the copy.
 	reason := err.Info["reason"]
 	return reason != reasonLoop && reason != "size" && reason != "memory"
 }
 
-// reasonLoop is the reason in a bridge's rejection of a message that has returned to it.
+// reasonLoop is the reason in a bridge's rejection of a message that has looped back to the bridge.
 const reasonLoop = "loop"
 
 // isPermanent reports whether a router's rejection is about the message itself, so that a retry cannot succeed.

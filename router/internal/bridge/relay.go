@@ -15,18 +15,21 @@ import (
 )
 
 const (
-	// After a refusal a relay pauses. The pause doubles until the target accepts a message.
+	// A relay backs off after a refusal. The pause doubles from minPause to maxPause, until the target accepts a message.
 	minPause, maxPause = 100 * time.Millisecond, 3200 * time.Millisecond
-	// maxUnsentBytes is how much may wait for the target's credit before the source's session is throttled.
+	// maxUnsentBytes is how many bytes may wait for the target's credit before the source's session is throttled.
 	maxUnsentBytes = 4 << 20
 	// blockedAfter is how long the target may give neither credit nor outcomes before the state is Blocked.
 	blockedAfter = 5 * time.Second
 )
 
-// relay joins a link from the source with a link to the target, for as long as both are attached. The source has credit
-// for as many messages as the target can take now, and at most the rule's prefetch are unsettled.
+// relay joins a link from the source to a link to the target, for as long as both links are attached. The relay gives the source
+// credit for only as many messages as the target can take now, and keeps the unsettled messages within a window, which is at most
+// the rule's prefetch. For example, with a window of 100, 70 unsettled messages that are all sent, and a target credit of 10, the
+// source gets a credit of min(100-70, 10) = 10.
 //
-// The readers of both connections call its methods. Its lock is taken before theirs and the router's.
+// The reader goroutines of both connections call the relay's methods. relay.mu is taken before the locks of the connections and
+// the router.
 type relay struct {
 	cfg   *Config
 	spec  *model.Bridge
@@ -34,20 +37,21 @@ type relay struct {
 	trace trace
 	url   string
 
-	forwarder *forwarder // nil unless the rule forwards
+	forwarder *forwarder // nil except for a forwarding rule
 
 	mu               sync.Mutex
 	source           *endpoint.Receiver // nil until attached, as is target
 	target           *endpoint.Sender
-	flowing          bool       // the source may get credit; false while nothing would receive its messages, and when stopping
-	credit           int        // given to the source and not yet used
-	draining         bool       // a rewind waits for the source to return that credit
+	flowing          bool       // The source may get credit. False while the address has no receiver, and when stopping.
+	credit           int        // granted to the source and not yet used
+	draining         bool       // a rewind waits for the source to drain its credit
 	window           int        // bounds credit plus unsettled; see adjustWindowLocked
 	unsettled        int        // received, and not yet settled at the source
 	queue            []*message // to be sent or sent again, in the order received
 	lastSeq          uint64
-	deferredOutcomes []deferredOutcome // count as unsettled
-	parked           int               // unsettled messages that the target can never take; closing the connection returns them
+	deferredOutcomes []deferredOutcome // these count in unsettled
+	// Unsettled messages that the target can never accept. Closing the connection returns these messages to the source.
+	parked int
 
 	notifier notifier
 
@@ -56,10 +60,10 @@ type relay struct {
 
 	pause        time.Duration // the length of the last pause; 0 if the target has accepted a message since
 	paused       *time.Timer   // nil unless the relay pauses
-	lastProgress time.Time     // when the relay last was idle and able to send, or the target accepted a message
-	lastRefusal  time.Time     // when the target last gave another outcome
+	lastProgress time.Time     // When the relay was last idle and able to send, or when the target last accepted a message.
+	lastRefusal  time.Time     // when the target last gave an outcome other than accepted
 	stopped      chan struct{} // nil until stop is called; closed when nothing is outstanding
-	done         bool          // stopped is closed, or the connections are
+	done         bool          // the channel stopped is closed, or both connections have ended
 }
 
 // message is a delivery from the source that has not been settled.
@@ -67,24 +71,25 @@ type message struct {
 	ref    endpoint.DeliveryRef
 	seq    uint64
 	out    endpoint.Outgoing // holds a reference or a Tap until release
-	size   int64             // in bytes; final for a streamed message only once it has ended
-	queued int               // its share of relay.unsentBytes
+	size   int64             // in bytes; for a streamed message, final only after streamEnded
+	queued int               // the message's share of relay.unsentBytes
 
 	// Only for a forwarding rule.
 	address  string // at the target
-	fullSize uint64 // at least the size that the target gets, even if the message is streamed
+	fullSize uint64 // An upper bound on the size that the target receives, even if the message is streamed.
 	stamp    model.Stamp
 }
 
-// deferredOutcome returns a message to the broker, which redelivers it at once if it has credit. So the outcome waits for
-// the next poll, or until the relay has revoked its credit. Otherwise a message whose consumer has just left would circle
-// until the credit is spent, and exceed the broker's delivery limit. For a forwarding rule, see order.go.
+// deferredOutcome is an outcome that returns a message to the broker. A broker with credit redelivers a returned message
+// immediately, so the relay defers the outcome until the next poll, or until the credit is revoked. Otherwise a message whose
+// consumer has just left would be redelivered until the credit is used up, and exceed the broker's delivery limit. For a
+// forwarding rule, see order.go.
 type deferredOutcome struct {
 	ref   endpoint.DeliveryRef
 	state amqp.DeliveryState
 }
 
-// release frees the message's bytes, after which it cannot be sent again.
+// release frees the message's bytes. The message cannot be resent afterwards.
 func (m *message) release() {
 	if m.out.Message != nil {
 		m.out.Message.Release()
@@ -105,30 +110,32 @@ func newRelay(b *bridge, url string) *relay {
 	return r
 }
 
-// hasForeignSource reports whether the source is a broker of an unknown kind. A Posthouse cluster keeps to its credit,
-// and takes messages back at no cost.
+// hasForeignSource reports whether the source is a broker of an unknown kind. Such a source needs more care than a Posthouse
+// cluster, which respects its credit and takes released messages back at no cost.
 func (r *relay) hasForeignSource() bool {
 	return r.spec.Direction == model.BrokerIn && r.forwarder == nil
 }
 
-// adjustWindowLocked adds up to n to a window that is in use, or shrinks it if messages wait for a consumer with credit.
+// adjustWindowLocked grows the window by up to n if the window is in use, or shrinks the window if messages wait for a consumer
+// with credit.
 //
-// The window starts at one message, for two reasons. A message that is taken from a broker and then returned may count
-// against the broker's delivery limit, so a relay should take little more than its consumers do. And RabbitMQ 3 drops the
-// connection when a queue is full, without accepting the messages that it has stored, so with a full window every attempt
-// would store the same ones again.
+// Except for a forwarding rule, the window starts at one message, for two reasons. First, returning a message to a broker may
+// count against the broker's delivery limit, so a relay should prefetch little more than the consumers take. Second, when a queue
+// is full, RabbitMQ 3 drops the connection without accepting the messages that it has stored. With a full window, every attempt
+// would store the same messages again.
 func (r *relay) adjustWindowLocked(n int) {
 	waiting := 0
 	if r.hasForeignSource() {
 		waiting = r.cfg.Router.Waiting(r.spec)
 	}
-	// Over a long round trip, a hub has used the credit that still seems to be left.
+	// A forwarding rule's window always counts as in use. Over a long round trip, the hub has already used the credit that
+	// r.credit still shows.
 	isInUse := r.credit < r.unsettled || r.forwarder != nil
 	switch {
 	case waiting > 1:
 		r.window = max(r.window-1, 1)
 	case waiting == 0 && isInUse:
-		// The consumers keep up, and more messages are in flight than the source has credit left.
+		// The consumers keep up, and the window is in use, so a larger window may raise the throughput.
 		r.window = min(r.window+n, int(r.spec.Rule.Prefetch))
 	}
 }
@@ -144,9 +151,9 @@ func (r *relay) attached(l endpoint.Link) {
 	}
 }
 
-// poll lets messages flow once they have a receiver, and updates the state. It returns false if the last receiver has
-// left while the relay has credit or messages, or if it has diverged, so that it must stop.
-// Both links must be attached.
+// poll lets messages flow once the address has a receiver, and updates the bridge's State. It returns false if the relay must
+// stop: either the last receiver has left while the relay has credit or messages, or the forwarder has diverged. Both links must
+// be attached.
 func (r *relay) poll() bool {
 	wanted := !r.hasForeignSource() || r.cfg.Router.HasReceiver(r.spec)
 	r.mu.Lock()
@@ -158,8 +165,8 @@ func (r *relay) poll() bool {
 	if !wanted {
 		r.lastProgress = time.Now()
 		r.stats.setState(NoConsumers, r.url)
-		// A relay without credit or messages can stay attached and wait. Otherwise it must disconnect to give them
-		// back.
+		// A relay without credit or messages can stay attached and wait. Any other relay must disconnect, to revoke the credit
+		// and return the messages.
 		return r.credit+r.unsettled == 0
 	}
 	if r.forwarder == nil {
@@ -169,19 +176,21 @@ func (r *relay) poll() bool {
 		}
 	}
 	r.advanceLocked(nil)
-	// A consumer may take long over a message, so the direction in is stuck only when it can take no more.
+	// A consumer may take a long time to process a message, so a relay from a foreign broker counts as waiting only when the
+	// broker has no credit left.
 	waiting := r.unsettled > 0 && (!r.hasForeignSource() || r.credit == 0)
 	if !waiting && r.paused == nil && r.target.Credit() > 0 {
 		r.lastProgress = time.Now()
 	}
 	stalled := time.Since(r.lastProgress) > blockedAfter
-	// A refusal has recorded its own reason, but a message waits for room without any outcome.
+	// A refusal records its own error. But a message that waits for room in a backlog gets no outcome, so that stall must be
+	// explained here.
 	unexplained := r.parked == 0 && time.Since(r.lastRefusal) > blockedAfter
 	if stalled && unexplained && r.spec.Rule.Mode == model.BrokerIn {
 		r.stats.recordError(causeRefused, fmt.Sprintf("the rule waits, because the queues and subscriptions of %q are full, "+
 			"or its receivers accept nothing; see `posthouse subscription ls`", r.spec.Rule.Address))
 	}
-	// A forwarding rule still waits while it tries a message between two pauses.
+	// A forwarding rule stays Blocked while it retries a message between two pauses.
 	isRetrying := r.paused != nil || (r.forwarder != nil && !unexplained)
 	refusedRepeatedly := isRetrying && r.pause > minPause
 	if r.parked > 0 || refusedRepeatedly || stalled {
@@ -192,7 +201,7 @@ func (r *relay) poll() bool {
 	return true
 }
 
-// stop takes no more messages from the source. The result is closed when all that were taken have an outcome.
+// stop stops taking messages from the source. The returned channel is closed when no received message still waits for an outcome.
 func (r *relay) stop() <-chan struct{} {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -228,7 +237,7 @@ func (r *relay) sendReturnsLocked() {
 	r.deferredOutcomes = nil
 }
 
-// drained records that the source has returned its credit.
+// drained records that the source has drained its credit.
 func (r *relay) drained() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -249,7 +258,7 @@ func (r *relay) close() {
 	r.stats.update(func(s *Status) { s.Unsettled = 0 })
 }
 
-// received takes a message from the source.
+// received handles a message from the source.
 func (r *relay) received(d *endpoint.Delivery, b *endpoint.Batch) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -263,7 +272,7 @@ func (r *relay) received(d *endpoint.Delivery, b *endpoint.Batch) {
 		// Only the standard message format has annotations for the trace.
 		head, tail, looped = r.trace.forward(payload)
 	}
-	r.credit = max(r.credit-1, 0) // it may have been revoked
+	r.credit = max(r.credit-1, 0) // the credit may have been revoked
 	r.unsettled++
 	r.lastSeq++
 	m.seq = r.lastSeq
@@ -279,8 +288,7 @@ func (r *relay) received(d *endpoint.Delivery, b *endpoint.Batch) {
 		return
 	}
 	m.out = endpoint.Outgoing{Prefix: head, Format: d.Format, Cookie: m}
-	// The relay retains a complete message. A large one is still arriving, and a Tap passes it on from the end of its
-	// head.
+	// The relay retains a complete message. A large message is still arriving, so a Tap streams the bytes after the head.
 	if d.Stream == nil {
 		m.out.Message = d.Message.Retain()
 		m.out.Tail = tail
@@ -297,7 +305,8 @@ func (r *relay) received(d *endpoint.Delivery, b *endpoint.Batch) {
 	r.advanceLocked(b)
 }
 
-// streamEnded records the size of a large message. If the source has aborted it, sending it fails or is aborted too.
+// streamEnded records the size of a large message. If the source has aborted the message, the send to the target fails or is
+// aborted too.
 func (r *relay) streamEnded(st *endpoint.Stream) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -306,14 +315,14 @@ func (r *relay) streamEnded(st *endpoint.Stream) {
 	}
 }
 
-// wake continues after the target has given credit, or a pause has ended.
+// wake resumes sending after the target has granted credit.
 func (r *relay) wake(b *endpoint.Batch) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.advanceLocked(b)
 }
 
-// advanceLocked sends the queued messages that the target can take, and gives the source the credit that is left.
+// advanceLocked sends the queued messages that the target can take, and passes the target's remaining credit on to the source.
 func (r *relay) advanceLocked(b *endpoint.Batch) {
 	if r.source == nil || r.target == nil || r.done {
 		return
@@ -322,18 +331,19 @@ func (r *relay) advanceLocked(b *endpoint.Batch) {
 	for len(r.queue) > 0 && r.sendFirstLocked(b) {
 	}
 	r.finishRewindLocked()
-	// Credit counts messages, so only the session can bound their bytes.
+	// Credit counts messages, so only throttling the session can bound the queued bytes.
 	if full := r.unsentBytes > maxUnsentBytes; full != r.throttled {
 		r.throttled = full
 		r.source.Session().Throttle(full)
 	}
 	capacity := int(r.target.Credit())
-	// RabbitMQ 3 exceeds its credit if it gets more while deliveries are in flight, so a broker must first use it up.
+	// RabbitMQ 3 exceeds its credit if more is granted while deliveries are in flight, so a foreign broker gets new credit only
+	// when r.credit is 0.
 	mayGrant := r.flowing && r.paused == nil && !r.isRewinding() && (r.credit == 0 || !r.hasForeignSource())
-	// The messages of an in rule may wait indefinitely for room in a backlog, so they must leave memory for others (G15).
-	// This tests Mode, not Direction: the messages of a waypoint rule wait only for consumers.
+	// With the mode in, messages may wait indefinitely for room in a backlog, so the relay must leave memory for other users
+	// (G15). The test uses Mode and not Direction, because with the mode waypoint, messages wait only for consumers.
 	if r.spec.Rule.Mode == model.BrokerIn && r.isShortOfMemory() {
-		// Allow one unsettled message, apart from the parked ones.
+		// Allow one unsettled message in addition to the parked messages.
 		capacity = min(capacity, 1+r.parked-r.unsettled)
 	}
 	// The source's credit must fit both the window and the target's credit that the queue does not need.
@@ -342,7 +352,7 @@ func (r *relay) advanceLocked(b *endpoint.Batch) {
 		r.source.Grant(uint32(n), b)
 	}
 	r.stats.update(func(s *Status) { s.Unsettled = r.unsettled })
-	// Deferred returns and parked messages wait for no outcome, so they do not hold up a stop.
+	// Deferred outcomes and parked messages need no answer from the target, so they do not delay a stop.
 	awaitsOutcomes := r.unsettled != len(r.deferredOutcomes)+r.parked
 	if r.stopped != nil && r.credit == 0 && !awaitsOutcomes {
 		r.done = true
@@ -355,17 +365,17 @@ func (r *relay) isShortOfMemory() bool {
 	return budget.Used() >= budget.Limit()/2
 }
 
-// sendFirstLocked sends or settles the first message of the queue. It returns false if that must wait.
+// sendFirstLocked sends or settles the first message of the queue. It returns false if the message must wait.
 func (r *relay) sendFirstLocked(b *endpoint.Batch) bool {
 	m := r.queue[0]
 	err := endpoint.ErrNoCredit // a pause counts as a lack of credit
 	if limit := r.target.MaxMessageSize(); limit != 0 && m.fullSize > limit {
-		// Send cannot know that of a streamed message.
+		// Check the size here, because Send does not know the size of a streamed message.
 		err = endpoint.ErrTooLarge
 	} else if r.paused == nil && !r.isRewinding() {
 		_, err = r.target.Send(&m.out, b)
 	}
-	// A relay that stops or rewinds does not wait for the target. It releases the message below.
+	// A relay that is stopping or rewinding does not wait for the target, and releases the message below.
 	cannotSendNow := errors.Is(err, endpoint.ErrNoCredit) || errors.Is(err, endpoint.ErrClosed)
 	if r.stopped == nil && !r.isRewinding() && cannotSendNow {
 		return false
@@ -376,14 +386,15 @@ func (r *relay) sendFirstLocked(b *endpoint.Batch) bool {
 	m.queued = 0
 	switch {
 	case errors.Is(err, endpoint.ErrTooLarge):
-		// The target can never take the message, which is handled like its rejection.
+		// The target can never accept the message, so treat the message as rejected.
 		r.refusedLocked(m, amqp.Rejected{Error: amqp.Errorf(amqp.ErrCondMessageSizeExceeded,
 			"the message exceeds the max-message-size of %d bytes", r.target.MaxMessageSize())}, b)
 	case err != nil:
 		r.settleLocked(m, amqp.Released{}, b)
 	case !r.hasForeignSource() || m.out.Tap != nil || r.isShortOfMemory():
-		// A message from the broker keeps its bytes for a resend, unless it is streamed or memory is short.
-		m.release() // only a message from the broker is ever sent again
+		// Only a message from a foreign broker is ever resent, so only such a message keeps its bytes, unless it is streamed or
+		// memory is low.
+		m.release()
 	}
 	return true
 }
@@ -413,13 +424,14 @@ func (r *relay) completed(o *endpoint.Outcome, b *endpoint.Batch) {
 		}
 		r.settleLocked(m, amqp.Accepted{}, b)
 	case o.Lost && o.State == nil && !o.Sent:
-		// The target has never seen the message, so it can be released without counting as a delivery.
+		// The message was never sent to the target, so release it, which does not count as a delivery.
 		r.settleLocked(m, amqp.Released{}, b)
 	case o.Lost && o.State == nil:
-		// The target may have it. Closing the source's connection redelivers it, with the delivery-count that says so.
+		// The target may have the message. When the source's connection closes, the source redelivers the message with a higher
+		// delivery-count.
 		m.release()
 		if o.Aborted {
-			r.unsettled-- // the source has aborted it, which settles it
+			r.unsettled-- // the source has aborted the delivery, which implies settlement
 		}
 	default:
 		r.refusedLocked(m, o.State, b)
@@ -442,10 +454,11 @@ func (r *relay) refusedLocked(m *message, state amqp.DeliveryState, b *endpoint.
 		r.stats.recordError(causeRefused, d.problem)
 	}
 	if d.pause && r.spec.Direction == model.BrokerOut && r.spec.Rule.Direct() {
-		// Publishers feed this rule directly, and its address is anycast.
-		r.window = 1 // so that other brokers get the messages
+		// Publishers feed this rule directly, and the address is anycast. Shrink the window, so that other brokers get the
+		// messages.
+		r.window = 1
 	}
-	// Refusals during a pause do not prolong it: they are for messages that were already in flight.
+	// Refusals during a pause do not extend the pause, because those messages were already in flight.
 	if d.pause && r.paused == nil {
 		r.pause = min(max(2*r.pause, minPause), maxPause)
 		r.paused = time.AfterFunc(r.pause, func() {
@@ -461,14 +474,14 @@ func (r *relay) refusedLocked(m *message, state amqp.DeliveryState, b *endpoint.
 		return
 	}
 	if d.resend && m.out.Message != nil {
-		// The message returns to its original place, ahead of those that were received after it.
+		// Requeue the message at its original position, ahead of the messages that were received later.
 		i, _ := slices.BinarySearchFunc(r.queue, m.seq, func(x *message, seq uint64) int { return cmp.Compare(x.seq, seq) })
 		r.queue = slices.Insert(r.queue, i, m)
 		return
 	}
 	if d.resend && r.trace.isRabbitMQ && r.spec.Direction == model.BrokerIn {
-		// The rule has not kept the message's bytes, because the message was streamed or memory was short. So only the broker can
-		// send it again.
+		// The relay has not kept the message's bytes, because the message was streamed or memory was low. Only the broker can
+		// resend the message.
 		r.stats.warn("a message that cannot be stored now goes back to RabbitMQ, where a quorum queue discards it after 20 " +
 			"attempts by default; give that queue a policy with delivery-limit -1")
 	}
@@ -484,7 +497,7 @@ func (r *relay) settleLocked(m *message, state amqp.DeliveryState, b *endpoint.B
 			return
 		}
 		if r.hasForeignSource() {
-			// The broker would redeliver the message at once; see deferredOutcome.
+			// The broker would redeliver the message immediately; see deferredOutcome.
 			r.deferredOutcomes = append(r.deferredOutcomes, deferredOutcome{m.ref, state})
 			return
 		}
@@ -500,7 +513,7 @@ func (r *relay) settleLocked(m *message, state amqp.DeliveryState, b *endpoint.B
 func (r *relay) loopedLocked(m *message, kind loop, b *endpoint.Batch) {
 	r.stats.update(func(s *Status) { s.Looped++ })
 	if kind == echo {
-		// The target has had the message, so the source may discard this copy.
+		// The target has already had the message, so the source may discard this copy.
 		r.settleLocked(m, amqp.Accepted{}, b)
 		return
 	}
@@ -510,11 +523,10 @@ func (r *relay) loopedLocked(m *message, kind loop, b *endpoint.Batch) {
 	r.stats.recordError(causeLoop, err.Description)
 	switch {
 	case r.spec.Direction == model.BrokerIn:
-		// This is the only copy. The broker might discard it if it were rejected, and would send it again if it were
-		// released.
+		// This is the only copy, so park it. The broker might discard a rejected message, and would resend a released message.
 		r.parked++
 	case r.spec.Rule.Queue:
-		r.settleLocked(m, amqp.Modified{UndeliverableHere: true}, b) // it stays for the queue's other consumers
+		r.settleLocked(m, amqp.Modified{UndeliverableHere: true}, b) // The message stays available to the queue's other consumers.
 	default:
 		r.settleLocked(m, amqp.Rejected{Error: err}, b)
 	}

@@ -19,7 +19,7 @@ type State string
 const (
 	Connecting  State = "connecting"   // the first attempt is running
 	Active      State = "active"       // both links are attached
-	NoConsumers State = "no-consumers" // attached, but takes nothing from the broker because nothing would receive it
+	NoConsumers State = "no-consumers" // attached, but not consuming, because the address has no receiver
 	Blocked     State = "blocked"      // attached, but the target refuses messages, or gives no credit or outcomes
 	Down        State = "down"         // not attached; the bridge keeps trying
 )
@@ -37,12 +37,12 @@ const (
 	causeDiscarded Cause = "discarded"
 )
 
-// Status is a snapshot of a bridge. Its counters start when the bridge starts at this router.
+// Status is a snapshot of a bridge. The counters start at zero when the bridge starts at this router.
 type Status struct {
 	Rule, Broker string
 	Direction    model.BrokerMode
 	State        State
-	Since        time.Time // when it entered State
+	Since        time.Time // when the bridge entered State
 	URL          string    // of the broker's node; empty unless attached
 
 	LastError     string
@@ -50,10 +50,10 @@ type Status struct {
 	LastCause     Cause
 
 	Unsettled int    // messages that the bridge has received and not settled
-	Accepted  uint64 // by the target
+	Accepted  uint64 // messages that the target has accepted
 	Discarded uint64 // the part of Accepted for which the target of a forwarding rule had no subscriber
 	Refused   uint64 // other outcomes of the target; a message can count several times
-	Looped    uint64 // not forwarded, because they have passed the rule's address before
+	Looped    uint64 // messages not forwarded, because they have already passed the rule's address
 	Bytes     uint64 // of the accepted messages
 
 	MessageRate, ByteRate float64 // accepted per second, over the last rateWindow
@@ -63,9 +63,9 @@ type Status struct {
 
 const (
 	rateWindow = 2 * time.Second
-	// logInterval is how often a bridge logs errors of one cause while its state stays the same.
+	// logInterval is the minimum time between two logged errors of the same Cause.
 	logInterval = time.Minute
-	// maxErrorBytes bounds an error text, which the broker chooses.
+	// maxErrorBytes bounds the length of an error text, because the broker controls that text.
 	maxErrorBytes = 500
 )
 
@@ -91,7 +91,7 @@ func (s *stats) snapshot() Status {
 	return status
 }
 
-// update changes the counters.
+// update calls f to modify the Status under the lock.
 func (s *stats) update(f func(*Status)) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -125,7 +125,7 @@ func (s *stats) setState(state State, url string) {
 	s.status.URL = url
 }
 
-// recordError sets the last error, and logs it unless one with the same cause was logged recently.
+// recordError sets the last error. The error is also logged, unless an error with the same cause was logged within logInterval.
 func (s *stats) recordError(cause Cause, text string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -148,7 +148,7 @@ func (s *stats) recordError(cause Cause, text string) {
 	}
 }
 
-// warn logs a lasting problem of the rule once, and shows it with the rule.
+// warn adds a persistent problem of the rule to Status.Notes, and logs the problem once.
 func (s *stats) warn(note string) {
 	s.update(func(status *Status) {
 		if !slices.Contains(status.Notes, note) {
@@ -158,7 +158,7 @@ func (s *stats) warn(note string) {
 	})
 }
 
-// recordDiscard counts and reports a forwarded message that no one has received.
+// recordDiscard counts and reports a forwarded message that had no subscriber at the target.
 func (s *stats) recordDiscard(address string) {
 	s.update(func(status *Status) { status.Discarded++ })
 	s.recordError(causeDiscarded, fmt.Sprintf("a message to %.200q was discarded, because it has no subscriber at the receiving side; "+

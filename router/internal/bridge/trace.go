@@ -12,28 +12,31 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// annotationTrace is the message annotation that lists the bridges that a message has crossed, separated by spaces. Its
-// name is not a reserved one, because it must survive a broker that is itself a Posthouse cluster.
+// annotationTrace is the message annotation that detects loops. It lists the bridges that a message has crossed, separated by
+// spaces. The name is not reserved, because the annotation must survive a broker that is itself a Posthouse cluster.
 //
-// An entry is a kind, followed by a hash of the broker's ID, the message's address in Posthouse, its message-id and its body.
-// A bridge in a loop finds its own entry the second time. A topic may also be bridged both ways: its messages are then
-// forwarded once, and their echoes are skipped. An entry that an application copies to another message has no effect, and
-// one cannot be forged without the broker's ID.
+// An entry is a kind, followed by a hash of the broker's ID, the message's address in Posthouse, the message-id and the body. In
+// a loop, a bridge finds its own entry when the message comes around again. A topic may also be bridged in both directions. A
+// message then goes out with the entry "c<hash>", and the inbound bridge finds that entry and skips the message as an echo.
+//
+// Because of the hash, an entry that an application copies to another message has no effect, and an entry cannot be forged
+// without the broker's ID.
 const annotationTrace amqp.Symbol = "x-opt-bridge-trace"
 
 // Kinds of entries.
 const (
 	traceFromBroker = "i" // came from the broker
-	traceCopied     = "c" // went to the broker from a subscription, so the address's other subscribers have it
+	traceCopied     = "c" // went to the broker from a subscription, so the address's other subscribers have a copy
 	traceMoved      = "m" // went to the broker as the only copy
 )
 
 const (
 	// maxTraceEntries bounds the annotation. The oldest entries are dropped.
 	maxTraceEntries = 64
-	// maxPasses is how often a message may come from a broker to a queue or a single consumer, which may send it back to retry.
+	// maxPasses is how many times a message may come from a broker to a queue or a single consumer. Several passes are normal,
+	// because a consumer may republish the message for a retry.
 	maxPasses = 8
-	// hashedBytes is how much of a body is hashed. It is less than the first part of a streamed message.
+	// hashedBytes is how many bytes of a body are hashed. The first part of a streamed message is larger than this.
 	hashedBytes = 64 << 10
 )
 
@@ -42,20 +45,20 @@ type loop uint8
 
 const (
 	notLooped loop = iota
-	echo           // the target has had the message, which can be discarded
+	echo           // the target has already had the message, so this copy can be discarded
 	returned       // the only copy has come back to the bridge that forwarded it
 )
 
-// trace edits the messages of one bridge.
+// trace edits the messages that cross one bridge, and detects loops.
 type trace struct {
 	router Router
 	spec   *model.Bridge
-	// isRabbitMQ is set when the broker has introduced itself as RabbitMQ, before any message arrives.
+	// isRabbitMQ is set if the broker's open frame names the product RabbitMQ. The field is written before any message arrives.
 	isRabbitMQ bool
 }
 
-// forward returns a message as the target must get it: head followed by tail, which is a suffix of payload. payload may be
-// only the first part of the message. A message that cannot be edited is left for the target to judge.
+// forward returns the message to send to the target: head followed by tail, which is a suffix of payload. payload may be only the
+// first part of the message. A message that cannot be edited is returned unchanged, for the target to accept or reject.
 func (t trace) forward(payload []byte) (head, tail []byte, _ loop) {
 	var s amqp.Sections
 	if complete, err := s.ScanHead(payload); err != nil || (!complete && s.Scan(payload) != nil) {
@@ -80,7 +83,7 @@ func (t trace) forward(payload []byte) (head, tail []byte, _ loop) {
 	if wasPublishedAtRabbitMQ {
 		edit.MessageAnnotations = appendAppID(edit.MessageAnnotations, &s)
 	}
-	// Posthouse stores a message whatever its header says, but brokers write only durable ones to disk (3.2.1).
+	// Posthouse stores a message regardless of the header, but brokers write only durable messages to disk (3.2.1).
 	if h, err := s.Header(); err == nil && !h.Durable && t.spec.Direction == model.BrokerOut {
 		h.Durable = true
 		edit.Header = &h
@@ -92,18 +95,19 @@ func (t trace) forward(payload []byte) (head, tail []byte, _ loop) {
 	return head, s.Tail(), notLooped
 }
 
-// hash returns the hash in the entries of this bridge for a message.
+// hash returns the hash that this bridge uses in the trace entries of a message.
 func (t trace) hash(s *amqp.Sections) string {
 	address := t.spec.Rule.Address
 	if model.IsPattern(address) {
 		address = annotationText(s, wire.AnnotationAddress)
 	}
-	// A broker may encode the properties anew. If it does that to the body too, a message can pass once more.
+	// Hash the decoded message-id, because a broker may re-encode the properties. If the broker also re-encodes the body, the
+	// message can pass one more time.
 	raw, _ := s.Property(amqp.PropertyMessageID)
 	id, _ := raw.Value()
 	h := sha256.New()
 	fmt.Fprintf(h, "%s %q %v ", t.spec.Broker.ID, address, id)
-	// The body starts where the last of the sections before it ends.
+	// The body starts at the end of the last preceding section.
 	start := 0
 	for x := range amqp.SectionBody {
 		start = max(start, s.Span(x).End)
@@ -113,19 +117,19 @@ func (t trace) hash(s *amqp.Sections) string {
 	return hex.EncodeToString(h.Sum(nil)[:8])
 }
 
-// next returns the entries of a message once it has crossed the bridge.
+// next returns the trace entries that a message has after crossing the bridge, or the reason why the message must not cross.
 func (t trace) next(entries []string, hash string) ([]string, loop) {
 	rule := &t.spec.Rule
 	has := func(kind string) bool { return slices.Contains(entries, kind+hash) }
 	kind := traceMoved
 	switch in := t.spec.Direction == model.BrokerIn; {
 	case in && rule.Mode == model.BrokerWaypoint:
-		// A waypoint rule routes its address through the broker, so this return is expected. The entry is removed,
-		// because the consumer may publish the message to the same address again.
+		// A rule with the mode waypoint routes its address through the broker, so the message is expected to return. Remove the
+		// entry, because the consumer may republish the message to the same address.
 		return slices.DeleteFunc(entries, func(e string) bool { return e == traceMoved+hash }), notLooped
 	case in && has(traceCopied), rule.Subscription != "" && (has(traceCopied) || has(traceFromBroker)):
-		// The topic's subscribers have had the message that comes back, or the broker has had the one that would go
-		// out.
+		// Either the message is coming back and the topic's subscribers have already had it, or the message is going out and the
+		// broker has already had it.
 		return nil, echo
 	case in && has(traceFromBroker) && t.router.IsTopic(t.spec):
 		// Every subscriber got the message when it first came in.
@@ -138,7 +142,8 @@ func (t trace) next(entries []string, hash string) ([]string, loop) {
 	case rule.Subscription != "":
 		kind = traceCopied
 	case has(traceMoved):
-		// This bridge has moved the message to the broker before. It is the only copy, so it is no echo to discard.
+		// This bridge has already moved the message to the broker once. The message is the only copy, so it must not be discarded
+		// as an echo.
 		return nil, returned
 	}
 	return append(entries[max(len(entries)-maxTraceEntries+1, 0):], kind+hash), notLooped

@@ -10,7 +10,7 @@ import (
 	"github.com/posthouse/posthouse/router/common/auth"
 )
 
-// newLedger returns the ledger that charges this node's clients (G15).
+// newLedger returns the ledger that charges the connections, links and memory of this node's clients to their users (G15).
 func (srv *Server) newLedger() *account.Ledger {
 	const minReadBuffers = 32
 	bounds := account.Amounts{
@@ -25,22 +25,23 @@ func (srv *Server) newLedger() *account.Ledger {
 	})
 }
 
-// A user's frames without effect, over all its connections, are read at overheadRate per second after a burst.
+// The rate limit for frames that have no effect, which applies to all of a user's connections together. The router reads
+// overheadRate such frames per second, after a burst of overheadBurst's worth (500,000 frames).
 const (
 	overheadRate  = 100_000
 	overheadBurst = 5 * time.Second
 )
 
-// requestCost returns how many such frames a begin, an attach or an empty transaction counts as.
+// requestCost returns how many frames a begin, an attach or an empty transaction counts as against overheadRate.
 func (srv *Server) requestCost() uint64 {
 	if srv.uplink != nil {
-		// Each may cause several frames on the uplink, which all users share.
+		// At an edge, each request may cause several frames on the uplink, which all users share.
 		return 100
 	}
 	return 10
 }
 
-// setRates applies the current policy to an account.
+// setRates sets an account's rate limits from the current policy.
 func (srv *Server) setRates(a *account.Account) {
 	srv.ratesMu.Lock()
 	defer srv.ratesMu.Unlock()
@@ -52,12 +53,12 @@ func (srv *Server) setRates(a *account.Account) {
 
 var resourceMessageMemory = account.Resource{Name: "message memory", Setting: "memory", Bytes: true}
 
-// Usage returns what each user that has connected to this node holds here.
+// Usage returns the resources held at this node by each user that has connected to the node.
 func (srv *Server) Usage() []account.Usage {
 	rows := srv.ledger.Usage()
 	for _, a := range srv.ledger.Accounts() {
 		if !account.IsUser(a.User()) {
-			continue // its messages are not counted separately
+			continue // message memory is tracked separately only for real logins
 		}
 		budget := srv.fwd.Budget.For(a.User())
 		rows = append(rows, account.Usage{
@@ -84,9 +85,10 @@ func (srv *Server) forgetRemovedUsers() {
 	}
 }
 
-// RegisterBoundGauges exports the use of the shared bounds. It leaves out account.Buffers, which connections can do without.
+// RegisterBoundGauges exports the usage of the bounds that all users share. It omits account.Buffers, because connections keep
+// working when that resource is exhausted.
 func (srv *Server) RegisterBoundGauges(unprefixed prometheus.Registerer) {
-	registerer := prometheus.WrapRegistererWithPrefix("", unprefixed) // which may be nil
+	registerer := prometheus.WrapRegistererWithPrefix("", unprefixed) // unprefixed may be nil
 	for _, kind := range []account.Kind{account.Connections, account.Links, account.ConnectionMemory} {
 		used := func() uint64 { return srv.ledger.Total(kind) }
 		registerer.MustRegister(boundgauge.New(kind.Resource(), "", srv.ledger.Bound(kind), used))

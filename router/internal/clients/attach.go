@@ -13,19 +13,20 @@ import (
 
 // Address types and auto-created queues.
 //
-// A client states the type that it expects with the terminus capability "queue" or "topic", or, on an anonymous link,
-// with each message's x-opt-jms-dest. Expecting a queue creates it if necessary, unless the address has topic
-// subscribers. A link is attached only after the store has verified its expectation.
-// Each message is checked again on admission, because the queue may have been
-// created or removed since the attach. Links and messages without an expectation use whatever the address is.
+// A client states the address type that it expects with the terminus capability "queue" or "topic", or, on an anonymous link,
+// with each message's x-opt-jms-dest. If the client expects a queue that does not exist, the queue is created, unless the address
+// has topic subscribers. A link is attached only after the store has verified the expected type. Each message is checked again on
+// admission, because the queue may have been created or removed since the attach. Links and messages that state no expectation
+// accept either type.
 
 // Attached accepts or refuses a link.
 func (h *clientConn) Attached(l endpoint.Link) {
 	if l.Name() == "cd-sender" {
-		// The amqp1 plugin of collectd 5.12 aborts the whole daemon when it gets a close frame, but reconnects after a lost socket.
+		// collectd 5.12 uses this link name. Its amqp1 plugin aborts the whole daemon on a close frame, but reconnects after a
+		// lost socket.
 		l.Conn().OmitClose()
 	}
-	if h.entry == nil { // pipelined behind the open of a refused connection
+	if h.entry == nil { // the attach was pipelined behind the open of a refused connection
 		l.Refuse(h.refusal)
 		return
 	}
@@ -42,10 +43,10 @@ func (h *clientConn) Attached(l endpoint.Link) {
 	}
 }
 
-// attach answers a client's attach, now or when the store has resolved the type of the address. It returns the reason
-// for an immediate refusal.
+// attach answers a client's attach, either immediately or when the store has resolved the type of the address. If the link must
+// be refused immediately, attach returns the reason.
 func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
-	isClient := h.edge == nil && h.bridge == nil // the others use canonical addresses, of which /management is an ordinary one
+	isClient := h.edge == nil && h.bridge == nil // Edges and bridges use canonical addresses, among which /management is not special.
 	if isClient && management.Serves(l) {
 		return h.attachManagement(l)
 	}
@@ -69,7 +70,7 @@ func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
 			if h.server.partitionedFor() > 0 {
 				return h.awaitQueueList(l, req.address)
 			}
-			// A lease that has just arrived has brought the list of queues.
+			// The router may have received its lease, and with the lease the list of queues, since the first lookup.
 			queue = h.server.store.Distribution(req.address) == store.Queue
 		}
 		switch {
@@ -123,7 +124,8 @@ func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
 	return proceed(false)
 }
 
-// awaitQueueList handles an attach that needs an existing queue, while this router has no lease and so cannot know them all.
+// awaitQueueList handles an attach that needs an existing queue while this router has no lease, and so may not know all queues.
+// The attach is retried later if the client waits during outages, and is refused otherwise.
 func (h *clientConn) awaitQueueList(l endpoint.Link, address string) *amqp.Error {
 	if !h.waitsInOutage(address) {
 		return store.ErrQueueUnknown
@@ -132,7 +134,7 @@ func (h *clientConn) awaitQueueList(l endpoint.Link, address string) *amqp.Error
 	return nil
 }
 
-// attachLater starts an attach again that has met an outage.
+// attachLater schedules a retry of an attach that could not complete because of an outage.
 func (h *clientConn) attachLater(l endpoint.Link) {
 	retryAttach(l, func() {
 		if err := h.attach(l); err != nil {
@@ -156,7 +158,7 @@ func (h *clientConn) attachAddress(l endpoint.Link, address string) *amqp.Error 
 		return nil
 	}
 	if _, sends := l.(*endpoint.Receiver); sends && h.edge == nil {
-		// A slow responder attaches after its caller has left.
+		// The temporary address is gone, as when a slow responder attaches after its caller has left. See orphanedSenders.
 		l.Post(func() { h.orphan(l) })
 		return nil
 	}

@@ -13,8 +13,8 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// attachSubscriber attaches a link on which the client receives; l is the router's sending end. queue reports that the
-// address is known to be a queue.
+// attachSubscriber attaches a link on which the client receives; l is the router's sending end. queue is true if the address is
+// known to be a queue.
 func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, queue bool) *amqp.Error {
 	remote := h.withStart(req.Attach)
 	switch {
@@ -30,7 +30,7 @@ func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, que
 	case isDurable(remote) && (remote.Source.Dynamic || naming.TemporaryOwner(remote.Source.Address) != ""):
 		return amqp.Errorf(amqp.ErrCondNotAllowed, "a temporary address cannot have a durable subscription; attach without durability")
 	case isDurable(remote) && remote.Source.Address == "":
-		h.newDurable(l, remote).subscribe() // the store finds the subscription by name, and has its address authorized
+		h.newDurable(l, remote).subscribe() // The store finds the subscription by name, and calls CheckAddress to authorize the address.
 		return nil
 	case isDurable(remote) || isShared(remote):
 		if err := naming.CheckAddress(remote.Source.Address); err != nil {
@@ -66,7 +66,7 @@ func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, que
 		return err
 	}
 	opts := subscriber.Options{Source: source, Selector: filter, UnsettledBound: h.edge.DirectBound(remote), Calls: &h.work.calls}
-	// JMS defines no-local only for topics. Elsewhere it is left out of the response.
+	// JMS defines no-local only for topics. For other addresses, the filter is omitted from the response.
 	if f, ok := selector.FindNoLocal(remote.Source.Filter); ok && h.server.fwd.Temporaries.Queue(source.Address) == nil &&
 		!h.server.store.Distribution(source.Address).Anycast() {
 		source.Filter = append(source.Filter, f)
@@ -87,9 +87,9 @@ func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, que
 	if c.address != h.consumerAddress(source.Address) { // the policy has changed during the attach
 		return errWaypointChanged(source.Address)
 	}
-	// An edge must ask the interior router whether the address is a queue. Until the response arrives, the consumer
-	// buffers messages, so it misses none that its client publishes immediately after the attach.
-	// A pattern is never a queue, but the response shows that the interior router knows of the subscriber.
+	// An edge must ask the interior router whether the address is a queue. The consumer buffers messages until the response
+	// arrives, so that it misses nothing that its client publishes immediately after the attach. A pattern is never a queue, but
+	// the edge asks anyway, because the response shows that the interior router knows of the subscriber.
 	resolve := req.expects == store.AnyType && !c.entry.IsTemporary() && c.address == source.Address
 	if req.pattern {
 		resolve = h.server.uplink != nil
@@ -106,7 +106,7 @@ func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, que
 func (h *clientConn) acceptConsumer(c *consumer, source *amqp.Source, queue bool) {
 	l := c.Link
 	if l.Data() != c {
-		return // it has joined a queue meanwhile
+		return // the link has joined a queue in the meantime
 	}
 	if queue || (!c.entry.IsTemporary() && h.server.store.Distribution(c.address) == store.Queue) {
 		h.joinQueue(c)
@@ -133,9 +133,9 @@ func (h *clientConn) acceptConsumer(c *consumer, source *amqp.Source, queue bool
 	h.Credit(l) // a flow may have arrived before the link was accepted
 }
 
-// isDurable reports whether a link asks for a subscription that outlives it. Clients ask in three ways: with the expiry
-// policy never, with a durable terminus that has a timeout, or by naming a subscription. Unless the link names a
-// subscription, a source with the capability "queue" is a queue consumer, whatever its durability.
+// isDurable reports whether a link asks for a subscription that outlives the link. Clients ask in three ways: with the expiry
+// policy never, with a durable terminus that has a timeout, or by naming a subscription. Unless the link names a subscription, a
+// source with the capability "queue" is a queue consumer, regardless of durability.
 func isDurable(a *amqp.Attach) bool {
 	if _, named := a.Properties[wire.PropSubscription]; named {
 		return true
@@ -145,8 +145,8 @@ func isDurable(a *amqp.Attach) bool {
 	return outlivesLink && !slices.Contains(s.Capabilities, capabilityQueue)
 }
 
-// directSource returns the source in force for a non-durable receiver (2.6.3), and its selector, which may be nil. It
-// leaves out what the router does not honor: durability, other filters and unknown outcomes.
+// directSource returns the effective source of a non-durable receiver (2.6.3), and the parsed selector, which may be nil. The
+// source omits what the router does not honor: durability, other filters and unknown outcomes.
 func directSource(requested *amqp.Source) (source *amqp.Source, filter *selector.Selector, err *amqp.Error) {
 	s := *requested
 	text, _, err := selector.FromFilters(s.Filter)
@@ -164,7 +164,7 @@ func directSource(requested *amqp.Source) (source *amqp.Source, filter *selector
 	s.Timeout = 0
 	s.DynamicNodeProperties = nil
 	if !wire.IsOutcome(s.DefaultOutcome) {
-		s.DefaultOutcome = nil // no other state can be passed on to a publisher
+		s.DefaultOutcome = nil // only an outcome can be forwarded to a publisher
 	}
 	s.DistributionMode, s.ExpiryPolicy = amqp.DistributionCopy, linkExpiry(s.ExpiryPolicy)
 	s.Outcomes = slices.DeleteFunc(slices.Clone(requested.Outcomes), func(o amqp.Symbol) bool { return !slices.Contains(outcomes, o) })

@@ -79,7 +79,7 @@ func (h *clientConn) attachPublisher(l *endpoint.Receiver, remote attachRequest)
 	return nil
 }
 
-// directTarget returns the target in force for a publisher. It is never durable.
+// directTarget returns the effective target of a publisher, which is never durable.
 func directTarget(requested *amqp.Target) *amqp.Target {
 	t := *requested
 	t.Durable = amqp.DurabilityNone
@@ -89,7 +89,7 @@ func directTarget(requested *amqp.Target) *amqp.Target {
 	return &t
 }
 
-// capabilityRelay offers links without a target address, on which each message names its own (OASIS, "Using the AMQP
+// capabilityRelay offers links without a target address, on which each message names its destination (OASIS, "Using the AMQP
 // Anonymous Terminus for Message Routing 1.0").
 const capabilityRelay amqp.Symbol = "ANONYMOUS-RELAY"
 

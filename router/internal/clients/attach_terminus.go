@@ -30,8 +30,8 @@ const (
 // and only the capabilities that the router honors there.
 type attachRequest struct {
 	*amqp.Attach
-	address  string            // of that terminus; empty if it is null, dynamic or anonymous
-	expects  store.AddressType // what its capabilities ask for
+	address  string            // empty if the terminus is null, dynamic or anonymous
+	expects  store.AddressType // the type that the terminus's capabilities ask for
 	pattern  bool              // address has wildcards, or is a list
 	hasComma bool              // see naming.ClientAddress
 }
@@ -68,7 +68,7 @@ func (h *clientConn) parseAttach(l endpoint.Link) (attachRequest, *amqp.Error) {
 			return req, err
 		}
 		if meaning.IsExchange && a.Role == amqp.RoleReceiver {
-			// Wildcards in its key would be taken literally, and the link would get nothing.
+			// Wildcards in the routing key would be taken literally, so the link would receive nothing.
 			return req, amqp.Errorf(amqp.ErrCondNotAllowed, "cannot receive from the exchange %.200q; "+
 				"bind a queue to it, or subscribe to a pattern such as exchanges/NAME/#", *address)
 		}
@@ -107,7 +107,7 @@ func (h *clientConn) parseAttach(l endpoint.Link) (attachRequest, *amqp.Error) {
 	return req, nil
 }
 
-// checkPattern refuses a link to a pattern unless it is a topic subscriber.
+// checkPattern refuses a link to a pattern unless the link is a topic subscriber.
 func checkPattern(l endpoint.Link, pattern string, capabilities []amqp.Symbol) *amqp.Error {
 	if _, receives := l.(*endpoint.Sender); !receives {
 		return naming.CheckPublishable(pattern)
@@ -122,7 +122,8 @@ func checkPattern(l endpoint.Link, pattern string, capabilities []amqp.Symbol) *
 // parseAddress returns the meaning of a terminus address. mayBeList is the result of subscribesToTopic for a source.
 func (h *clientConn) parseAddress(address string, mayBeList bool) (naming.ClientAddress, *amqp.Error) {
 	if h.edge != nil || h.bridge != nil {
-		return naming.ClientAddress{Name: address}, nil // an edge has parsed its client's address, and a rule's is canonical
+		// An edge has already parsed its client's address, and the address of a broker rule is canonical.
+		return naming.ClientAddress{Name: address}, nil
 	}
 	return naming.ParseSource(address, mayBeList)
 }
@@ -132,7 +133,8 @@ func subscribesToTopic(a *amqp.Attach) bool {
 	return (isDurable(a) || isShared(a)) && !slices.Contains(a.Source.Capabilities, capabilityQueue)
 }
 
-// withType returns a terminus's capabilities with the one for the type that its address asks for, instead of any other type.
+// withType returns a terminus's capabilities with "queue" or "topic" replaced by the capability for t, the type that the address
+// asks for. If t is store.AnyType, the capabilities are unchanged.
 func withType(capabilities []amqp.Symbol, t store.AddressType) []amqp.Symbol {
 	if t == store.AnyType {
 		return capabilities
@@ -144,8 +146,8 @@ func withType(capabilities []amqp.Symbol, t store.AddressType) []amqp.Symbol {
 	return append(others, capabilityTopic)
 }
 
-// joinSubscription changes the attach of a link to ADDRESS::NAME into one that names a shared subscription by its
-// properties. a and its source must be copies.
+// joinSubscription rewrites the attach of a link to ADDRESS::NAME so that the link properties name the shared subscription. It
+// modifies a and a.Source, so both must be copies.
 func joinSubscription(a *amqp.Attach, address naming.ClientAddress) *amqp.Error {
 	if a.Role == amqp.RoleSender {
 		return address.CheckTarget()
@@ -162,17 +164,17 @@ func joinSubscription(a *amqp.Attach, address naming.ClientAddress) *amqp.Error 
 	properties[wire.PropSubscription] = address.Subscription
 	properties[wire.PropShared] = true
 	a.Properties = properties
-	// The client takes the subscription for a queue, whose lifetime does not depend on a source. JMS, for example, asks for
-	// the source to expire with the link. The default values leave the lifetime to the store.
+	// The client treats the subscription as a queue, whose lifetime does not depend on a source. JMS, for example, asks for the
+	// source to expire with the link. Reset these fields to their defaults, so that the store decides the lifetime.
 	a.Source.Durable = amqp.DurabilityNone
 	a.Source.ExpiryPolicy = amqp.ExpireSessionEnd
 	a.Source.Timeout = 0
 	return nil
 }
 
-// checkProperties refuses a link that has a "posthouse:" property other than the known ones. Ignoring a misspelled
-// property would silently cost the client its durability or deduplication. An edge has already checked its clients'
-// links, and the store checks those of durable subscriptions and queues.
+// checkProperties refuses a link that has a "posthouse:" property that is not listed in known. Ignoring a misspelled property
+// would silently cost the client its durability or deduplication. An edge's links are not checked, because the edge has already
+// done so. The store checks the properties of links to durable subscriptions and queues.
 func (h *clientConn) checkProperties(a *amqp.Attach, role string, known ...amqp.Symbol) *amqp.Error {
 	for key := range a.Properties {
 		if h.edge != nil || !strings.HasPrefix(string(key), "posthouse:") || slices.Contains(known, key) {
@@ -186,8 +188,8 @@ func (h *clientConn) checkProperties(a *amqp.Attach, role string, known ...amqp.
 	return nil
 }
 
-// checkSupported refuses source features that cannot simply be left out of the attach response. JMS clients do not
-// check the response, and would consume messages that they meant to browse.
+// checkSupported refuses source features that cannot simply be omitted from the attach response. JMS clients do not check the
+// response, and would consume messages that they meant to browse.
 func checkSupported(s *amqp.Source) *amqp.Error {
 	if s.DistributionMode == amqp.DistributionCopy && slices.Contains(s.Capabilities, capabilityTemporaryQueue) {
 		return errNoBrowsing(s.Address)
@@ -195,8 +197,8 @@ func checkSupported(s *amqp.Source) *amqp.Error {
 	return nil
 }
 
-// checkCompeting refuses browsing and filters on an address where each message goes to one receiver. A browser would
-// consume the messages, and a receiver without its filter would consume messages meant for others.
+// checkCompeting refuses browsing and filters on an address where each message goes to one receiver. If the request were ignored
+// instead, a browser would consume the messages, and a receiver with a filter would consume messages meant for others.
 func checkCompeting(s *amqp.Source) *amqp.Error {
 	switch {
 	case s.DistributionMode == amqp.DistributionCopy:

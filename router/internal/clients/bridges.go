@@ -16,11 +16,12 @@ import (
 
 // Bridges to external brokers. To the router, a bridge is an in-process client with all permissions.
 //
-// A waypoint address has two halves. Its publishers and the bridges to the broker use the address itself. Its consumers and
-// the bridges from the broker use model.WaypointOutput. Only interior routers make that distinction, because an edge
-// passes all links of a balanced address on to its interior router.
+// An address whose broker rule has the mode model.BrokerWaypoint (a waypoint address) passes its messages through the broker, and
+// so has two halves. Publishers and the bridges to the broker use the address itself. Consumers and the bridges from the broker
+// use model.WaypointOutput. Only interior routers make that distinction, because an edge forwards all links of a balanced address
+// to its interior router.
 
-// BridgeHost returns what the bridges need of the router.
+// BridgeHost returns the interface through which bridges use the router.
 func (srv *Server) BridgeHost() bridge.Router { return bridgeHost{srv} }
 
 // bridgeHost implements bridge.Router.
@@ -43,7 +44,8 @@ func (srv bridgeHost) IsTopic(b *model.Bridge) bool {
 	return srv.store.Distribution(bridgeTarget(b)) == store.Multicast
 }
 
-// Serve does not register the connection with the drainer: a bridge moves when the leader of its shard does.
+// Serve serves a bridge's connection. The connection is not registered with the drainer, because a bridge moves to another node
+// only when the leadership of its shard moves.
 func (srv bridgeHost) Serve(nc net.Conn, b *model.Bridge) {
 	cfg := srv.EndpointConfig()
 	cfg.IdleTimeout = -1
@@ -66,7 +68,7 @@ func bridgeTarget(b *model.Bridge) string {
 	return b.Rule.Address
 }
 
-// consumerAddress returns the address under which the table keeps the connection's non-durable receivers of address.
+// consumerAddress returns the key under which the address table keeps this connection's non-durable receivers of address.
 func (h *clientConn) consumerAddress(address string) string {
 	if h.bridge == nil && h.server.isWaypoint(address) {
 		return model.WaypointOutput(address)
@@ -78,7 +80,7 @@ func (srv *Server) isWaypoint(address string) bool {
 	return srv.uplink == nil && srv.store.Brokered(address) == model.BrokerWaypoint
 }
 
-// detachIfWaypointChanged detaches the receivers of an address that has become a waypoint, or has stopped being one.
+// detachIfWaypointChanged detaches the receivers of an address that has become, or is no longer, a waypoint address.
 func (srv *Server) detachIfWaypointChanged(a *table.Address) {
 	address, isOutput := model.CutWaypointOutput(a.Name)
 	if isOutput == srv.isWaypoint(address) {

@@ -20,28 +20,29 @@ const (
 
 	refuseNew     uint32 = 0
 	closeExisting uint32 = 1
-	detectWeakly  uint32 = 1 // only connections that desire the capability conflict
+	detectWeakly  uint32 = 1 // Connections conflict only if both desire the capability.
 )
 
-// soleConnection is a client connection that must be the only one of its container. It implements peering.Holder.
+// soleConnection is a client connection that must be the only connection with its container-id. It implements peering.Holder.
 type soleConnection struct {
 	conn    *endpoint.Conn
 	ids     *peering.ClientIDs
 	id      peering.ClientID
-	timeout time.Duration // of a probe
+	timeout time.Duration // how long a probe may take
 }
 
-// claimClientID reserves the container-id of a connection that asks for it, and otherwise returns nil. It must be
-// called from Handler.Opened.
+// claimClientID reserves the container-id of a connection that desires capabilitySoleConnection, and returns nil for any other
+// connection. It must be called from Handler.Opened.
 //
-// If the ID is taken, its holder may be closing, or have died with its host or its node. So claimClientID blocks the
-// connection, which has nothing else to do yet, for a little longer than it takes to detect that.
+// If the ID is taken, the connection that holds the ID may be closing, or its host or node may have died. claimClientID therefore
+// waits a little longer than it takes to detect a dead holder: 4/3 of Config.PeerIdleTimeout, or 4 s by default. Blocking is
+// harmless, because the new connection has nothing else to do yet.
 func (srv *Server) claimClientID(c *endpoint.Conn, open *amqp.Open) (*soleConnection, *amqp.Error) {
 	if !slices.Contains(open.DesiredCapabilities, capabilitySoleConnection) {
 		return nil, nil
 	}
 	if c.IsClosing() {
-		// The client may have connected to another node since, and this later claim would close that connection.
+		// The client may already have reconnected to another node, and this late claim would close the new connection.
 		return nil, amqp.Errorf(amqp.ErrCondConnectionForced, "the client closed the connection before its open was handled")
 	}
 	policy := open.Properties[propEnforcementPolicy]

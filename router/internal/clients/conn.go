@@ -23,11 +23,11 @@ import (
 type clientConn struct {
 	endpoint.BaseHandler
 	server       *Server
-	named        map[linkName]endpoint.Link // non-durable links
+	named        map[linkName]endpoint.Link // non-durable links, by name
 	entry        *connectionEntry           // nil before Opened, and if the connection was refused
 	edge         *edgeserver.Conn           // nil for a client's connection
 	login        *auth.Login                // nil for an edge's connection
-	bridge       *model.Bridge              // nil unless the connection is a bridge's
+	bridge       *model.Bridge              // nil unless the connection belongs to a bridge
 	account      *account.Account           // nil before Opened
 	transactions txn.Conn
 	management   management.Conn
@@ -36,12 +36,12 @@ type clientConn struct {
 	temporaries  ownedTemporaries
 	orphans      orphanedSenders
 	work         connWork
-	expiry       *loginExpiry // may be nil; see closeAtExpiry
-	waits        bool         // see propOutage; never set for an edge or a bridge
-	isRabbitMQ   bool         // the client is one of RabbitMQ's
+	expiry       *loginExpiry // nil unless the login expires; see closeAtExpiry
+	waits        bool         // waits is set if requests wait during an outage (see propOutage). It is never set for an edge or a bridge.
+	isRabbitMQ   bool         // the client uses one of RabbitMQ's libraries
 
 	mu          sync.Mutex                   // guards the fields below, which reauthorize uses from other goroutines
-	links       map[endpoint.Link]linkCharge // those that count against Config.MaxLinks
+	links       map[endpoint.Link]linkCharge // the links that count against Config.MaxLinks
 	permissions *auth.Permissions            // of the client, or of the edge as a whole
 }
 
@@ -75,13 +75,13 @@ func (h *clientConn) Opened(c *endpoint.Conn, open *amqp.Open) {
 		c.UnlimitWindows()
 	}
 	if slices.Contains(open.OfferedCapabilities, wire.CapabilityForward) {
-		// A forwarding rule has a long round trip, and no other link that a paused reader could delay.
+		// A forwarding rule's connection has a long round trip, and has no other link that a paused reader could delay.
 		c.UnlimitWindows()
 	}
 	h.server.metrics.connections.Inc()
-	h.expiry = h.closeAtExpiry(c) // before add, which lets other goroutines read it
+	h.expiry = h.closeAtExpiry(c) // This must precede add, after which other goroutines can read h.expiry.
 	h.entry = h.server.connections.add(c, h)
-	h.reauthorize(c) // after add, so that no revocation is missed
+	h.reauthorize(c) // This must follow add, so that no revocation is missed.
 }
 
 func isQpidJMS(open *amqp.Open) bool { return open.Properties["product"] == "QpidJMS" }
@@ -89,7 +89,7 @@ func isQpidJMS(open *amqp.Open) bool { return open.Properties["product"] == "Qpi
 // isRabbitMQShovel recognizes RabbitMQ's Erlang client, which the shovel uses, by its product name.
 func isRabbitMQShovel(open *amqp.Open) bool { return open.Properties["product"] == "AMQP 1.0 client" }
 
-// memoryUser returns who is charged for the connection's messages. An edge counts as one user.
+// memoryUser returns the user that is charged for the connection's messages. An edge counts as one user.
 func (h *clientConn) memoryUser(c *endpoint.Conn) string {
 	if h.edge != nil {
 		return naming.EdgeUserPrefix + h.edge.Name()
@@ -161,7 +161,7 @@ func (h *clientConn) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
 	}
 	switch l := s.Data().(type) {
 	case *consumer:
-		o.State = amqp.WithoutReserved(o.State) // an edge's store.Abandoned is not for the publisher
+		o.State = amqp.WithoutReserved(o.State) // an edge's store.Abandoned must not reach the publisher
 		l.Outcome(o, s.Conn().Batch())
 	case *durableLink:
 		if _, stored := o.Cookie.(store.Handle); !stored {
@@ -180,7 +180,7 @@ func (h *clientConn) Credit(s *endpoint.Sender) {
 		l.credit(b)
 	case *durableLink:
 		if l.lookup != nil {
-			l.lookup.consumeIfAsked() // a lookup must not answer a drain, for it has no messages
+			l.lookup.consumeIfAsked() // A lookup has no messages to send, so it must not answer a drain.
 		} else {
 			l.flow()
 		}
@@ -228,7 +228,8 @@ func (h *clientConn) Detached(l endpoint.Link, d endpoint.Detached) {
 	h.temporaries.detached(l, d)
 }
 
-// Ended starts the expiry of the subscriptions whose links were detached in the session.
+// Ended starts the expiry of the subscriptions whose links were detached in the session, and moves them to the connection's
+// detachedSubs.
 func (h *clientConn) Ended(s *endpoint.Session, err *amqp.Error) {
 	l, ok := s.Data().(detachedSubs)
 	if !ok {

@@ -12,17 +12,21 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// drainer tracks the connections of clients and edges. At shutdown, and when the node is drained, it lets each finish
-// its work (drain_work.go) and closes it. They take turns, so that they do not all reconnect to the other nodes at once.
+// drainer tracks the connections of clients and edges. At shutdown, and when the node is drained, the drainer lets each
+// connection finish its work (drain_work.go) and then closes the connection.
+//
+// The connections take turns, so that the clients do not all reconnect to the other nodes at once. The turns are spread over the
+// first four fifths of the drain period, and are at most maxDrainGap apart. With a period of 30 s, the turns of 1,000 connections
+// are 24 ms apart, whereas 50 connections all get their turns within 5 s.
 type drainer struct {
 	node    string
-	skipped context.Context // ended by skip
-	skip    func()          // makes a drain close the remaining connections at once
+	skipped context.Context // canceled by skip
+	skip    func()          // makes a drain close the remaining connections immediately
 
 	mu       sync.Mutex
 	conns    map[*drainedConn]struct{}
-	stopping bool               // new connections are refused for good
-	resume   context.CancelFunc // ends the drain that setDrained began; new connections are refused unless it is nil
+	stopping bool               // new connections are refused permanently
+	resume   context.CancelFunc // resume cancels the drain that setDrained began. New connections are refused while resume is not nil.
 	finished chan struct{}      // closed when the latest drain has returned
 	wg       sync.WaitGroup     // counts conns
 }
@@ -33,9 +37,9 @@ type drainedConn struct {
 	close context.CancelCauseFunc
 }
 
-// finisher completes the work of one connection. Its methods are called one at a time.
+// finisher completes the work of one connection. Its methods are never called concurrently.
 type finisher interface {
-	// begin stops new work. It reports whether the connection should be among the first to move.
+	// begin stops new work. It reports whether the connection should be among the first to move to another node.
 	begin() (urgent bool)
 	// finish returns when the connection can be closed without harm, or ctx has ended.
 	finish(ctx context.Context, period drainPeriod)
@@ -43,7 +47,7 @@ type finisher interface {
 	resume() bool
 }
 
-// drainPeriod is the time in which a drain closes all connections.
+// drainPeriod is the interval within which a drain closes all connections.
 type drainPeriod struct {
 	start  time.Time
 	length time.Duration
@@ -60,8 +64,8 @@ func newDrainer(node string) *drainer {
 	return dr
 }
 
-// add registers a connection, and returns the context with which to run it. The caller must call done when the
-// connection has ended. The refusal is not nil if the node is stopping or drained.
+// add registers a connection, and returns the context in which the connection must run. The caller must call done when the
+// connection has ended. If the node is stopping or drained, add returns only a refusal.
 func (dr *drainer) add(ctx context.Context, work finisher) (_ context.Context, done func(), refusal *amqp.Error) {
 	dr.mu.Lock()
 	defer dr.mu.Unlock()
@@ -90,8 +94,9 @@ func (dr *drainer) reasonLocked() *amqp.Error {
 	return amqp.Errorf(amqp.ErrCondConnectionForced, "node %s is %s; connect to another node", dr.node, state)
 }
 
-// setDrained begins to refuse new connections and to close the open ones in the background, over at most d, or ends that.
-// It reports whether the state has changed, which it does not once the node is stopping.
+// setDrained(true, d) starts to refuse new connections, and closes the open connections in the background, over at most d.
+// setDrained(false, d) cancels such a drain. The result reports whether the state has changed. Once the node is stopping, the
+// state never changes.
 func (dr *drainer) setDrained(drained bool, d time.Duration) (changed bool) {
 	dr.mu.Lock()
 	defer dr.mu.Unlock()
@@ -116,8 +121,8 @@ func (dr *drainer) state() (drained bool, conns int) {
 	return dr.resume != nil, len(dr.conns)
 }
 
-// stop refuses new connections from now on, and drains the open ones over at most d, unless setDrained has already begun
-// to. The channel is closed when that has ended.
+// stop permanently refuses new connections, and drains the open connections over at most d, unless setDrained has already started
+// a drain. The returned channel is closed when the drain has ended.
 func (dr *drainer) stop(ctx context.Context, d time.Duration) <-chan struct{} {
 	dr.mu.Lock()
 	defer dr.mu.Unlock()
@@ -136,12 +141,12 @@ func (dr *drainer) startLocked(ctx context.Context, d time.Duration) {
 	dr.finished = finished
 	go func() {
 		defer close(finished)
-		<-previous // it has been undone, but may still be resuming these connections
+		<-previous // The previous drain was canceled, but may still be resuming these connections.
 		dr.drain(ctx, all, drainPeriod{start: time.Now(), length: d})
 	}()
 }
 
-// drain closes the connections within the period. If ctx ends first, the remaining ones resume their work.
+// drain closes the connections within the period. If ctx is canceled first, the remaining connections resume their work.
 func (dr *drainer) drain(ctx context.Context, all []*drainedConn, period drainPeriod) {
 	waiting, stopWaiting := context.WithTimeout(ctx, period.length)
 	defer stopWaiting()
@@ -167,8 +172,9 @@ func (dr *drainer) drain(ctx context.Context, all []*drainedConn, period drainPe
 	wg.Wait()
 }
 
-// beginAll stops new work on all connections, and returns them in the order of their turns. Consumers go first, because
-// they get nothing until they have moved, and so do callers, whose replies take time. Otherwise the order is random.
+// beginAll stops new work on all connections, and returns the connections in the order of their turns. Consumers go first,
+// because they receive nothing until they have moved to another node. Clients that await replies go first too, because replies
+// take time. Otherwise the order is random.
 func beginAll(all []*drainedConn) []*drainedConn {
 	rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
 	var urgent, others []*drainedConn
@@ -202,8 +208,8 @@ func (dr *drainer) isOpen(x *drainedConn) bool {
 	return open
 }
 
-// Drain refuses new connections for good, lets the clients finish their work, and closes their connections gradually.
-// It returns when all are closed or ctx is done.
+// Drain permanently refuses new connections, lets the clients finish their work, and closes the connections gradually. It returns
+// when all connections are closed or ctx is done.
 func (srv *Server) Drain(ctx context.Context) {
 	srv.drainMu.Lock()
 	srv.setLeaving(true)
@@ -224,7 +230,8 @@ func (srv *Server) setLeaving(leaving bool) {
 	srv.peers.SetDraining(leaving)
 }
 
-// SetDrained begins a drain in the background and refuses new connections, or undoes that. It does not block.
+// SetDrained(true) refuses new connections and starts a drain in the background. SetDrained(false) cancels the drain and accepts
+// connections again. SetDrained does not block.
 func (srv *Server) SetDrained(drained bool) {
 	srv.drainMu.Lock()
 	defer srv.drainMu.Unlock()

@@ -16,27 +16,29 @@ import (
 
 // How one connection finishes its work before a planned stop, or when its token has expired.
 //
-// A job is a stored message, or one from a balanced or closest address. A consumer that loses its connection in the
-// middle of one makes another repeat it, or leaves a caller without a reply. So a connection passes through stages:
+// A job is a stored message, or a message from a balanced or closest address. If a consumer loses its connection in the middle of
+// a job, another consumer has to repeat the job, or a caller gets no reply. To avoid that, a connection passes through these
+// stages:
 //
 //	serving
 //	   │  the drain begins
-//	finishing   The store sends no more. Requests come only if the address has no consumer at a router that stays.
-//	   │  the connection's turn has come, and it has no job or half of the period is over
-//	sealed      No job is sent, not even one that was already on its way.
-//	   │  each job has its outcome, and each request its reply
-//	closing     New publishes are not taken. They stay unsettled, so the client sends them again at another node.
-//	   │  each publish that was taken has its outcome, each transaction has ended, and each reply has arrived
+//	finishing   The store sends no more jobs. Requests arrive only if the address has no consumer at a router that stays.
+//	   │  the connection's turn has come, and either the client has no job or half of the period is over
+//	sealed      No job is sent, even if the job has already reached this router.
+//	   │  each job has an outcome, and each request a reply
+//	closing     New publishes are ignored and stay unsettled, so the client sends them again at another node.
+//	   │  each processed publish has an outcome, each transaction has ended, and each reply has arrived
 //	closed
 //
-// Replies and direct topic messages flow until the end. At the deadline, the connection is closed in any stage.
+// Replies and direct topic messages flow until the end. At the deadline, the connection is closed regardless of its stage.
 //
-// Publishes cannot be stopped by withdrawing credit, which some clients mishandle (see endpoint.Receiver.Withhold). Nor
-// can they be released, because some clients take that for success.
+// The router cannot stop publishes by withdrawing credit, which some clients mishandle (see endpoint.Receiver.Withhold). Nor can
+// it release the publishes, because some clients treat the outcome released as success.
 //
-// An edge skips the stage closing. It keeps its publishes when it moves, and sends them to its next interior router.
+// An edge skips the closing stage, because the edge keeps its publishes when it moves, and sends them to its next interior
+// router.
 
-// drainStage is how far a connection has come in a drain.
+// drainStage is a connection's progress in a drain.
 type drainStage = uint32
 
 const (
@@ -47,10 +49,11 @@ const (
 )
 
 const (
-	// maxReplyGrace is how long a client that has acknowledged its last job may take to publish a result that is not
-	// recognizable as a reply. A fifth of the drain period also bounds it.
+	// maxReplyGrace is how long a client that has acknowledged its last job may take to publish a result that is not recognizable
+	// as a reply. The grace period is also at most a fifth of the drain period.
 	maxReplyGrace = time.Second
-	// closeLinger lets a client read its last outcomes and replies. Some drop those that arrive together with the close.
+	// closeLinger gives a client time to read its last outcomes and replies. Some clients drop frames that arrive together with
+	// the close.
 	closeLinger = 50 * time.Millisecond
 )
 
@@ -62,7 +65,7 @@ type connWork struct {
 
 	conn             atomic.Pointer[endpoint.Conn] // nil until the connection has opened
 	stage            atomic.Uint32                 // a drainStage
-	ignoredPublishes atomic.Int64                  // the publishes that were left unsettled in the stage closing
+	ignoredPublishes atomic.Int64                  // publishes left unsettled in stageClosing
 
 	mu                 sync.Mutex // serializes changes of stage, because drainConnection can overlap with a drain of the node
 	drainsIndividually bool       // drainConnection has begun
@@ -71,7 +74,8 @@ type connWork struct {
 // isDraining reports whether a drain has begun for the connection.
 func (w *connWork) isDraining() bool { return w.stage.Load() != stageServing }
 
-// processesPublish reports whether a publish is processed. It runs on the connection's reader goroutine.
+// processesPublish reports whether the publish d must be processed, rather than ignored because the connection is in
+// stageClosing. It runs on the connection's reader goroutine.
 func (w *connWork) processesPublish(d *endpoint.Delivery) bool {
 	if w.stage.Load() != stageClosing {
 		return true
@@ -81,7 +85,9 @@ func (w *connWork) processesPublish(d *endpoint.Delivery) bool {
 	case transactional && w.transactions.HasBegun(state.TxnID):
 		return true
 	case d.Settled:
-		// The client would not send it again. A transaction cannot commit without it, so it is repeated as a whole.
+		// The client would not resend a pre-settled publish, so process it. A pre-settled publish that would be the first work of
+		// a transaction is ignored instead. That is safe, because the transaction cannot commit without the publish, and the
+		// client then repeats the whole transaction.
 		return !transactional
 	}
 	w.ignoredPublishes.Add(1)
@@ -90,7 +96,7 @@ func (w *connWork) processesPublish(d *endpoint.Delivery) bool {
 
 func (w *connWork) begin() (urgent bool) {
 	w.advance(stageFinishing)
-	// After advance, so that the jobs which the client releases do not come back to it.
+	// Report the drain after advance, so that the jobs that the client releases are not sent to the same client again.
 	for l := range w.links {
 		if link, ok := l.Data.(*quorumLink); ok {
 			link.reportDrain()
@@ -112,7 +118,7 @@ func (w *connWork) finish(ctx context.Context, period drainPeriod) {
 		tick.Sleep(ctx, min(maxReplyGrace, period.length/5))
 	}
 	if ctx.Err() != nil {
-		return // the drain may have been undone, which the next stage would not allow
+		return // The drain may have been canceled, and a connection cannot resume from stageClosing.
 	}
 	w.advance(stageClosing)
 	await(ctx, func() bool { return !w.awaitsOutcomes() && !w.transactions.HasWork() && !w.awaitsReplies(links) })
@@ -121,7 +127,8 @@ func (w *connWork) finish(ctx context.Context, period drainPeriod) {
 	}
 }
 
-// drainConnection drains only this connection, for at most limit. It cannot be undone: the caller must close the connection.
+// drainConnection drains only this connection, for at most limit. This drain cannot be canceled, and the caller must close the
+// connection afterward.
 func (w *connWork) drainConnection(ctx context.Context, limit time.Duration) {
 	w.mu.Lock()
 	w.drainsIndividually = true
@@ -136,23 +143,24 @@ func (w *connWork) resume() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.drainsIndividually {
-		return true // it goes on finishing, and is closed by the caller of drainConnection
+		return true // The connection continues to drain, and the caller of drainConnection closes it.
 	}
 	if w.stage.Load() == stageClosing {
-		return false // the client sends its untaken publishes again only on a new connection
+		return false // the client resends ignored publishes only on a new connection
 	}
 	w.enterLocked(stageServing)
 	return true
 }
 
-// advance enters a stage, unless the connection is further. Leaving the stage closing would let publishes overtake untaken ones.
+// advance enters a stage, unless the connection is already in a later stage. Going back from stageClosing would let new publishes
+// overtake ignored publishes.
 func (w *connWork) advance(stage drainStage) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.enterLocked(max(stage, w.stage.Load()))
 }
 
-// enterLocked changes the stage. When it returns, no job is being sent that the new stage forbids.
+// enterLocked changes the stage. After it returns, no job that the new stage forbids is still being sent.
 func (w *connWork) enterLocked(stage drainStage) {
 	w.stage.Store(stage)
 	w.calls.Refuse(stage >= stageSealed)
@@ -161,7 +169,7 @@ func (w *connWork) enterLocked(stage drainStage) {
 		case *durableLink:
 			data.credit()
 		case *consumer:
-			data.Status() // takes the queue's lock, and so waits for a send in progress
+			data.Status() // takes the subscriber's lock, and so waits for a send in progress
 		}
 	}
 }
@@ -171,7 +179,7 @@ func (w *connWork) hasJobs() bool {
 	if w.transactions.HasRetirements() {
 		return true
 	}
-	// The clients of an edge stay connected, so their replies go through its next interior router.
+	// An edge's clients stay connected, and can send their replies through the edge's next interior router.
 	if !w.isEdge && w.calls.OwesReplies() {
 		return true
 	}
@@ -183,14 +191,16 @@ func (w *connWork) hasJobs() bool {
 	return false
 }
 
-// awaitsOutcomes reports whether a publish that was taken, or a request to a transaction coordinator, is unsettled.
+// awaitsOutcomes reports whether a processed publish, or a request to a transaction coordinator, is still unsettled.
 func (w *connWork) awaitsOutcomes() bool {
-	ignoredPublishes := w.ignoredPublishes.Load() // first, so that a publish which arrives meanwhile does not hide an earlier one
+	// Load the count first, so that a publish that is ignored in the meantime does not hide an earlier, processed publish.
+	ignoredPublishes := w.ignoredPublishes.Load()
 	c := w.conn.Load()
 	return c != nil && int64(c.Stats().UnsettledIn) > ignoredPublishes
 }
 
-// awaitsReplies reports whether closing the connection would lose a reply. A stored one waits for the client's return.
+// awaitsReplies reports whether closing the connection would lose a reply. Only direct replies can be lost, because a stored
+// reply waits until the client reconnects.
 func (w *connWork) awaitsReplies(links linkSurvey) bool {
 	return links.receivesDirect && w.calls.AwaitsReplies()
 }
@@ -244,7 +254,7 @@ func carriesJobs(l *endpoint.LinkInfo) bool {
 	return false
 }
 
-// await returns when done is true or ctx has ended. It polls, so that the path of a message need not notify a drain.
+// await blocks until done returns true or ctx has ended. It polls, so that the message path does not have to notify a drain.
 func await(ctx context.Context, done func() bool) {
 	for pause := time.Millisecond; ctx.Err() == nil && !done(); pause = min(2*pause, 50*time.Millisecond) {
 		tick.Sleep(ctx, pause)

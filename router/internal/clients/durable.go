@@ -28,40 +28,43 @@ const propOnClose amqp.Symbol = "posthouse:on-close"
 // durableLink is a client's receiver on a durable subscription or a queue. It implements store.Consumer, and translates
 // between the store and the AMQP link. The subscription's state is in the store.
 type durableLink struct {
-	server    *Server
-	link      *endpoint.Sender
-	request   store.SubscribeRequest
-	presettle bool              // the client wants no settlement: a message is acknowledged once it is written
+	server  *Server
+	link    *endpoint.Sender
+	request store.SubscribeRequest
+	// presettle is set if the client wants pre-settled deliveries. A message is then acknowledged as soon as it is written.
+	presettle bool
 	queue     bool              // the link is one of the competing receivers of a queue
 	edge      *edgeserver.Conn  // set if the client is attached to an edge
 	txns      *txn.Conn         // the transactions of the link's connection
-	work      *connWork         // of the link's connection
-	direct    *consumer         // what the link was before its address became a queue (joinQueue), or nil
+	work      *connWork         // the drain state of the link's connection
+	direct    *consumer         // direct is the consumer that served the link before the address became a queue (see joinQueue), or nil.
 	claim     *management.Claim // nil unless the queue is exclusive to the link's connection
 	lookup    *lookup           // nil unless request.Lookup is set
 
-	addsRouting bool // the link is a queue consumer of one of RabbitMQ's clients; see addRouting
+	addsRouting bool // addsRouting is set for a queue consumer that uses one of RabbitMQ's client libraries; see addRouting.
 
-	permissions func() *auth.Permissions // the current ones of the link
+	permissions func() *auth.Permissions // returns the link's current permissions
 
 	mu           sync.Mutex
 	sub          store.Subscription // nil before subscribe, and after the link has ended
 	attached     bool
-	hasMoved     bool // it was attached before joinBoundQueue
+	hasMoved     bool // the link was attached before joinBoundQueue moved it
 	ended        bool
-	blocked      bool                              // the link is about to end because of an oversized message, and sends nothing more
-	name         string                            // of the subscription, once attached
-	address      string                            // of the subscription, if the store has reported it
-	stored       string                            // see store.SubscriptionState.StoredAddresses
-	shared       bool                              // as last reported by the store
-	backlog      uint64                            // as last reported by the store
-	backlogSince time.Time                         // when the backlog became non-empty
-	delivered    uint64                            // calls of Deliver
-	reported     creditReport                      // the last call of sub.Credit
-	head         []byte                            // scratch buffer of sendLocked
-	waiting      []store.Delivery                  // deliveries for credit that the client has since withdrawn
-	second       map[store.Handle]endpoint.SendRef // in mode second, the outcomes to settle once they are committed
-	commit       *time.Timer                       // runs while second is not empty; see watchCommitLocked
+	blocked      bool             // the link is about to end because of an oversized message, and sends nothing more
+	name         string           // the subscription's name, once attached
+	address      string           // the subscription's address, if the store has reported it
+	stored       string           // see store.SubscriptionState.StoredAddresses
+	shared       bool             // as last reported by the store
+	backlog      uint64           // as last reported by the store
+	backlogSince time.Time        // when the backlog became non-empty
+	delivered    uint64           // the number of calls to Deliver
+	reported     creditReport     // the last call to sub.Credit
+	head         []byte           // scratch buffer for sendLocked
+	waiting      []store.Delivery // deliveries for credit that the client has since withdrawn
+	// In receiver settle mode second, second holds the deliveries to settle once their outcomes are committed. Otherwise it is
+	// nil.
+	second map[store.Handle]endpoint.SendRef
+	commit *time.Timer // runs while second is not empty; see watchCommitLocked
 
 	abandoned abandoned // owned by the connection's reader goroutine
 }
@@ -78,7 +81,7 @@ func (h *clientConn) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durabl
 	d.request.Remote = l.Conn().NetConn().RemoteAddr().String()
 	h.edge.RewriteRequest(&d.request)
 	d.request.Audit = func(ctx context.Context, message string, attrs ...any) {
-		// An edge's connection identifies only the edge. The request identifies its client.
+		// An edge's connection identifies only the edge. The request identifies the edge's client.
 		actor := h.actor(l.Conn())
 		actor.User = d.request.Owner
 		actor.Remote = d.request.Remote
@@ -86,11 +89,13 @@ func (h *clientConn) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durabl
 	}
 	d.request.WaitsInOutage = h.waits
 	if remote.Source != nil {
-		// An edge repeats a first attach itself. The refusal of a later one would end its client's link.
+		// An edge retries a first attach itself. A reattach must be retried here, because a refusal would end the link of the
+		// edge's client.
 		d.request.WaitsInOutage = h.waitsInOutage(remote.Source.Address) || d.request.Reattach
 	}
 	if d.request.Owner != auth.Anonymous {
-		d.request.Memory = h.server.fwd.Budget.For(d.request.Owner) // also behind an edge, whose other users must go on
+		// Use the owner's budget even for a client of an edge, so that one user cannot block the edge's other users.
+		d.request.Memory = h.server.fwd.Budget.For(d.request.Owner)
 	}
 	d.permissions = func() *auth.Permissions { return h.permissionsOf(l) }
 	d.request.NoCreate = remote.Source != nil && d.permissions().Check(auth.Create, remote.Source.Address) != nil
@@ -114,9 +119,9 @@ func (d *durableLink) subscribe() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.ended {
-		return // it has ended while it waited to try again
+		return // the link ended while it was waiting to retry
 	}
-	// The store calls back only after Subscribe has returned, and mu makes it wait until sub is set.
+	// The store calls back only after Subscribe has returned, and mu blocks the callback until sub is set.
 	d.sub = d.server.store.Subscribe(d.request, d)
 }
 
@@ -127,9 +132,9 @@ func (d *durableLink) Attached(info store.SubscriptionInfo) {
 	hasMoved := d.hasMoved
 	d.mu.Unlock()
 	if hasMoved {
-		d.link.SetFlowProperties(info.Properties, nil) // another consumer may be the active one now
+		d.link.SetFlowProperties(info.Properties, nil) // the active consumer may have changed
 	}
-	if d.direct != nil || hasMoved { // the link was accepted for a topic, or for the queue before its first binding
+	if d.direct != nil || hasMoved { // The link has already been accepted, either for a topic or for the queue before its first binding.
 		d.mu.Lock()
 		d.attached = !d.ended
 		d.name = info.Name
@@ -160,16 +165,17 @@ func (d *durableLink) Attached(info store.SubscriptionInfo) {
 	if ended {
 		return
 	}
-	// This has no effect if a lookup has accepted the link, or if it is ending. Then clientConn.Detached notifies the store.
+	// Accept has no effect if a lookup has already accepted the link, or if the link is ending. If the link is ending,
+	// clientConn.Detached notifies the store.
 	d.link.Accept(response)
 	if d.lookup != nil {
-		d.link.Post(d.lookup.consumeIfAsked) // credit may have come before the response
+		d.link.Post(d.lookup.consumeIfAsked) // credit may have arrived before the response
 		return
 	}
 	d.credit()
 }
 
-// Refused refuses the link, unless it waits for an outage to end.
+// Refused refuses the link, unless the cause is an outage and the link waits during outages.
 func (d *durableLink) Refused(err *amqp.Error) {
 	if d.retryInOutage(err) {
 		return
@@ -180,7 +186,7 @@ func (d *durableLink) Refused(err *amqp.Error) {
 	d.Ended(err)
 }
 
-// Ended closes the link. It always sets closed, because some clients handle no other kind of detach.
+// Ended closes the link. The detach always has the closed flag set, because some clients handle no other kind of detach.
 func (d *durableLink) Ended(err *amqp.Error) {
 	if err != nil && err.Condition == store.CondQueueBound {
 		d.joinBoundQueue()
@@ -189,7 +195,8 @@ func (d *durableLink) Ended(err *amqp.Error) {
 	d.end()
 	isGone := err != nil && (err.Condition == amqp.ErrCondResourceDeleted || err.Condition == amqp.ErrCondNotFound)
 	if isGone && d.claim.IsHeld() {
-		// The cluster has taken this node for dead. Clients declare their queues again only on a new connection (G16).
+		// The cluster has presumed this node dead, and has removed the exclusive queue. Close the whole connection, because
+		// clients declare their queues again only on a new connection (G16).
 		d.link.Conn().Close(amqp.Errorf(amqp.ErrCondConnectionForced,
 			"the exclusive queue %q was removed; connect again", d.request.Source.Address))
 		return
@@ -225,8 +232,8 @@ func (d *durableLink) subscription() store.Subscription {
 	return d.sub
 }
 
-// Deliver sends a stored message to the client. The store stays within the credit that it was given, but the client may
-// have withdrawn some since. The message then waits for new credit.
+// Deliver sends a stored message to the client. The store never exceeds the credit that the link has reported, but the client may
+// have withdrawn credit since that report. The message then waits for new credit.
 func (d *durableLink) Deliver(m store.Delivery) {
 	d.mu.Lock()
 	d.delivered++
@@ -249,20 +256,20 @@ func (d *durableLink) Deliver(m store.Delivery) {
 	}
 }
 
-// maxCachedHead is the largest durableLink.head in bytes. Nothing is charged for it.
+// maxCachedHead is the maximum capacity of durableLink.head, in bytes. That buffer is not charged to any account.
 const maxCachedHead = 1024
 
-// sendResult is what became of a stored message in sendLocked.
+// sendResult is what sendLocked did with a stored message.
 type sendResult uint8
 
 const (
-	handedOver sendResult = iota // the link has it
-	mustWait                     // the link takes nothing now
-	returned                     // the store has its outcome, and it used none of the client's credit
+	handedOver sendResult = iota // the AMQP link has taken the message
+	mustWait                     // the link cannot send at the moment
+	returned                     // returned to the store without using the client's credit
 )
 
-// sendLocked tries to send a message. A pre-settled one is acknowledged only once it is written (see outcome), so that
-// the store keeps those that are still queued when the link ends.
+// sendLocked tries to send a message. A pre-settled message is acknowledged only once it is written (see outcome), so that the
+// store keeps any messages that are still queued when the link ends.
 func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
 	if d.blocked || d.isDrainedTo(stageSealed) {
 		return mustWait
@@ -310,7 +317,7 @@ func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
 		d.work.calls.Received(part)
 		return handedOver
 	}
-	// The link is gone, or the tail of a large message will not come. Neither is the message's fault.
+	// The link is gone, or the tail of a large message will not arrive. The message is not at fault, so count no failure.
 	if m.Tail != nil {
 		m.Tail.Close()
 	}
@@ -318,7 +325,7 @@ func (d *durableLink) sendLocked(m *store.Delivery) sendResult {
 	return returned
 }
 
-// releaseUnseen returns a delivery that has not reached the client. sub may be nil.
+// releaseUnseen returns to the store a delivery that has not reached the client. sub may be nil.
 func releaseUnseen(sub store.Subscription, h store.Handle) {
 	if sub != nil {
 		sub.Unseen(h)
@@ -329,7 +336,7 @@ func releaseUnseen(sub store.Subscription, h store.Handle) {
 // Settled settles deliveries whose outcomes are committed, so that a client in mode second may forget them (2.6.12).
 func (d *durableLink) Settled(handles []store.Handle) { d.settleSecond(handles, nil) }
 
-// Unconfirmed settles deliveries as failed, so that a client in mode second does not take their outcomes for committed.
+// Unconfirmed settles deliveries as failed, so that a client in mode second does not assume that the outcomes were committed.
 func (d *durableLink) Unconfirmed(handles []store.Handle) {
 	d.settleSecond(handles, amqp.Modified{DeliveryFailed: true})
 }
@@ -350,9 +357,12 @@ func (d *durableLink) settleSecond(handles []store.Handle, state amqp.DeliverySt
 	}
 }
 
-// watchCommitLocked ends the link of a client in receiver settle mode second if none of its outcomes is committed for
-// Config.OutageTimeout. Such a client waits for our settlement, and AMQP has no way to fail one disposition. An edge
-// applies the timeout to its own clients. A client that waits during an outage is left to outageWatch.
+// watchCommitLocked maintains the timer that ends the link of a client in receiver settle mode second if no outcome is committed
+// for Config.OutageTimeout. Such a client waits for the router's settlement, and AMQP has no way to fail a single disposition.
+// progress restarts the timer.
+//
+// An edge's link has no timer, because the edge applies the timeout to its own clients. Nor does a client that waits during
+// outages, which outageWatch handles.
 func (d *durableLink) watchCommitLocked(progress bool) {
 	timeout := d.server.cfg.OutageTimeout
 	switch {
@@ -373,10 +383,10 @@ func (d *durableLink) watchCommitLocked(progress bool) {
 	}
 }
 
-// Drained completes the client's drain request, unless the client has replaced it.
+// Drained completes the client's drain request, unless the client has since sent a newer request.
 //
-// A client that polls sends its next request as soon as a delivery uses up its credit. If the answer to the first request
-// completed the second, the client would conclude that no message is available.
+// A polling client sends its next request as soon as a delivery uses up its credit. If the store's answer to the first request
+// completed the second request, the client would conclude that no message is available.
 func (d *durableLink) Drained(limit uint64) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -404,7 +414,7 @@ func (d *durableLink) credit() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for len(d.waiting) > 0 && d.sendLocked(&d.waiting[0]) != mustWait {
-		d.waiting[0] = store.Delivery{} // the array would keep the payload after its charge has ended
+		d.waiting[0] = store.Delivery{} // Otherwise the backing array would retain the payload after its memory charge has been released.
 		d.waiting = d.waiting[1:]
 	}
 	d.reportCreditLocked()
@@ -425,9 +435,9 @@ func (d *durableLink) reportCreditLocked() {
 	var drain bool
 	switch {
 	case d.blocked:
-		// The link is about to end, so the store must send it nothing more.
+		// The link is about to end, so report no credit, which stops the store from sending.
 	case d.isDrainedTo(stageFinishing):
-		drain = d.link.Draining() // a client that polls still needs its answer (2.6.7)
+		drain = d.link.Draining() // a polling client still needs its drain answered (2.6.7)
 	default:
 		credit = d.link.Credit()
 		drain = d.link.Draining()
@@ -436,13 +446,14 @@ func (d *durableLink) reportCreditLocked() {
 	d.sub.Credit(d.delivered, credit, drain)
 }
 
-// carriesJobs reports whether the link's messages can go to another link instead. Otherwise a drain does not withhold them.
+// carriesJobs reports whether the link's messages could be delivered to another link instead. A drain of the node withholds only
+// such messages.
 func (d *durableLink) carriesJobs() bool {
 	endsWithLink := d.request.Volatile && !d.request.Shared
 	return !d.request.Browse && !endsWithLink
 }
 
-// isDrainedTo reports whether a drain of the node has reached a stage, and concerns this link.
+// isDrainedTo reports whether the connection's drain has reached stage, and applies to this link.
 func (d *durableLink) isDrainedTo(stage drainStage) bool {
 	return d.work.stage.Load() >= stage && d.carriesJobs()
 }
@@ -452,7 +463,7 @@ func (d *durableLink) outcome(o *endpoint.Outcome) {
 	h := o.Cookie.(store.Handle)
 	d.abandoned.observe(h, o.State)
 	if !o.Final {
-		if amqp.IsOutcome(o.State) { // mode second: Settled settles it after the commit
+		if amqp.IsOutcome(o.State) { // In mode second, Settled settles the delivery after the commit.
 			d.mu.Lock()
 			d.second[h] = o.Ref
 			d.watchCommitLocked(false)
@@ -471,16 +482,16 @@ func (d *durableLink) outcome(o *endpoint.Outcome) {
 	case o.Lost && (!o.Sent || o.Aborted):
 		releaseUnseen(d.subscription(), h)
 	case o.Lost:
-		d.abandoned.add(h, o.Partial) // detached follows, and knows which side ended the link
+		d.abandoned.add(h, o.Partial) // The outcome is decided in detached, which is called next and knows which side ended the link.
 	case wire.IsOutcome(o.State):
 		d.reportOutcome(h, o.State)
 	default:
-		d.reportOutcome(h, nil) // settled without an outcome: the default one (2.6.12)
+		d.reportOutcome(h, nil) // settled without an outcome, so the default applies (2.6.12)
 	}
 }
 
 func (d *durableLink) reportOutcome(h store.Handle, state amqp.DeliveryState) {
-	// An edge has removed the reserved annotations of its client, and may have added that of store.Abandoned.
+	// An edge has already removed its client's reserved annotations, and may have added the annotation of store.Abandoned.
 	if d.edge == nil {
 		state = amqp.WithoutReserved(state)
 	}
@@ -489,15 +500,15 @@ func (d *durableLink) reportOutcome(h store.Handle, state amqp.DeliveryState) {
 	}
 }
 
-// detached detaches from the store. If the client initiated the detach, the response waits until its outcomes are
+// detached ends the link in the store. If the client initiated the detach, the response waits until the client's outcomes are
 // committed.
 func (d *durableLink) detached(how endpoint.Detached) {
 	d.server.metrics.durableLinks.Dec()
 	d.mu.Lock()
 	sub, waiting := d.sub, d.waiting
 	if sub != nil && d.attached {
-		// Withdraw the credit first. Otherwise the leader could send a message that is returned below to this link again,
-		// which would raise its delivery-count twice.
+		// Withdraw the credit first. Otherwise the leader could redeliver to this link a message that is returned below, which
+		// would raise the message's delivery-count twice.
 		sub.Credit(d.delivered, 0, false)
 	}
 	d.sub = nil
@@ -515,15 +526,15 @@ func (d *durableLink) detached(how endpoint.Detached) {
 	if !how.Local && d.edge == nil && d.request.Source != nil {
 		d.abandoned.settle(sub, d.request.Source.DefaultOutcome, how.Orderly)
 	}
-	// Whether the client sent a detach, an end or a close, the response waits for the commit. It can then reattach at
-	// any node without getting acknowledged messages again.
+	// Whether the client sent a detach, an end or a close, the response waits for the commit. The client can then reattach at any
+	// node without receiving acknowledged messages again.
 	releaseEnd := func() {}
 	if d.edge == nil {
 		releaseEnd = d.link.Session().HoldEnd()
 	}
 	info, done := detachInfoOf(how), func(*amqp.Error) { releaseEnd() }
 	if d.lookup != nil && d.lookup.hasCredit {
-		info.Closed = false // its client meant to receive, and not to unsubscribe
+		info.Closed = false // the client meant to receive, not to unsubscribe
 	}
 	switch {
 	case how.Lost: // the session is gone; clientConn.Closed reports whether the connection is too
@@ -558,14 +569,15 @@ func (d *durableLink) mayExpireLater(info store.DetachInfo) bool {
 	switch {
 	case r.Source == nil || r.Competes():
 		return false
-	case r.Source.ExpiryPolicy == amqp.ExpireNever && r.Source.Address != "": // without an address, the source sets no lifetime
+	case r.Source.ExpiryPolicy == amqp.ExpireNever && r.Source.Address != "": // A source without an address sets no lifetime.
 		return false
 	case !info.Closed || info.Abnormal:
 		return true
 	case r.Properties[propOnClose] != nil:
 		return true
 	}
-	return !r.Volatile && r.Properties[wire.PropSubscription] != nil // closing keeps a subscription with such a name
+	// Closing the link keeps a subscription that is named by this property.
+	return !r.Volatile && r.Properties[wire.PropSubscription] != nil
 }
 
 // detachedKey identifies the subscription within a connection, in which the user and the container-id are fixed.
@@ -573,18 +585,18 @@ func (d *durableLink) detachedKey() string {
 	return fmt.Sprint(d.link.Name(), "\x00", d.request.Properties[wire.PropSubscription])
 }
 
-// detachedSubs holds the subscriptions whose links were detached in a session or connection that is still open.
-// Depending on their expiry policy, its end starts their timeouts (3.5.6).
+// detachedSubs holds the subscriptions whose links were detached in a session or connection that is still open. Depending on a
+// subscription's expiry policy, the end of that session or connection starts the subscription's timeout (3.5.6).
 type detachedSubs map[string]detachedSub
 
-// detachedSub keeps the memory of its link alive, so the user goes on paying for that.
+// detachedSub is an entry of detachedSubs. The entry keeps the link's memory alive, so the user is still charged for that memory.
 type detachedSub struct {
 	store.Subscription
 	payer  *account.Account
 	memory uint64
 }
 
-// maxDetachedSubs bounds detachedSubs.
+// maxDetachedSubs is the maximum number of entries in a detachedSubs.
 const maxDetachedSubs = 256
 
 func detachedSubsOf(s *endpoint.Session) detachedSubs {
@@ -599,7 +611,8 @@ func detachedSubsOf(s *endpoint.Session) detachedSubs {
 func (l detachedSubs) add(key string, s detachedSub) {
 	l.remove(key)
 	if len(l) >= maxDetachedSubs || s.payer.Take(account.ConnectionMemory, s.memory) != nil {
-		s.ParentEnded(store.ConnectionClose) // it may expire early, but a client must not be able to use unbounded memory
+		// The subscription may expire early as a result, but a client must not be able to use unbounded memory.
+		s.ParentEnded(store.ConnectionClose)
 		return
 	}
 	l[key] = s
@@ -618,7 +631,7 @@ func (l detachedSubs) parentEnded(e store.EndEvent) {
 	}
 }
 
-// detachInfoOf converts a detach for the store. An edge passes on how its client's link ended in the error.
+// detachInfoOf converts a detach to the store's form. An edge uses the detach's error to report how its client's link ended.
 func detachInfoOf(how endpoint.Detached) store.DetachInfo {
 	info := store.DetachInfo{Closed: how.Closed, Abnormal: how.Err != nil, Event: store.LinkDetach}
 	if how.Err != nil && how.Err.Condition == wire.CondLinkEnded {
@@ -628,7 +641,7 @@ func detachInfoOf(how endpoint.Detached) store.DetachInfo {
 	return info
 }
 
-// sendLarge sends a large stored message, whose tail is read from the store as the link takes it.
+// sendLarge sends a large stored message. The tail is read from the store as fast as the link can send it.
 func (d *durableLink) sendLarge(m *store.Delivery, out *endpoint.Outgoing) error {
 	tail := m.Tail
 	feed := endpoint.NewFeed(out.Message, out.Tail, tail, func(bool) { tail.Close() })

@@ -5,25 +5,28 @@ import (
 	"github.com/posthouse/posthouse/router/common/store"
 )
 
-// countFailureEvery is the number of deliveries of a message among which one is not excused by an orderly end after a success.
-// A handler that throws and closes its connection looks the same, and in a busy pool it always has a success behind it.
+// countFailureEvery limits the exemption for a link that ends in an orderly way after a success (see abandoned.settle): the 10th,
+// 20th, 30th and so on delivery of a message is not exempt. Without this limit, a poison message might never count a failure. A
+// handler that throws and closes its connection also looks like an orderly end, and in a busy pool such an end always follows a
+// success.
 const countFailureEvery = 10
 
 // abandoned decides the outcomes of the deliveries that are unsettled when the client ends or loses its link.
 type abandoned struct {
 	list []abandonedDelivery // oldest first
-	// returned is the position of the message that the client's latest outcome gave back; 0 if that outcome removed it.
+	// returned is the sequence number of the message that the client's latest outcome returned to the backlog, or 0 if that
+	// outcome removed the message.
 	returned uint64
-	// hasFinished is set if the latest outcome removed its message.
+	// hasFinished is set if the client's latest outcome removed the message (accepted or rejected).
 	hasFinished bool
 }
 
 type abandonedDelivery struct {
 	handle  store.Handle
-	partial bool // the client cannot have received all of it
+	partial bool // the client cannot have received the whole message
 }
 
-// observe notes an outcome that the client has sent.
+// observe records an outcome that the client has sent.
 func (a *abandoned) observe(h store.Handle, state amqp.DeliveryState) {
 	switch state.(type) {
 	case amqp.Released, amqp.Modified:
@@ -39,15 +42,22 @@ func (a *abandoned) add(h store.Handle, partial bool) {
 	a.list = append(a.list, abandonedDelivery{h, partial})
 }
 
-// settle reports the outcomes. The client was presumably processing the oldest delivery, which the store may blame,
-// so that a message that crashes its consumer reaches max-deliveries. The others may only have been prefetched: they
-// get the source's default outcome, which counts no failure. Subscription.Detach returns those that get no outcome here.
+// settle reports the outcomes to the store. The client was presumably processing the oldest delivery, so that delivery gets
+// store.Abandoned, for which the store may count a failure. This is how a message that crashes its consumer reaches
+// max-deliveries. The other deliveries may only have been prefetched, so they get the source's default outcome, which counts no
+// failure. Subscription.Detach returns any deliveries that get no outcome here.
 //
-// If the client's last act was to give back an earlier message, it was processing that one, and the oldest delivery is
-// merely prefetched too. Qpid JMS does so when a session closes with an unacknowledged message. Counting a failure then
-// would drop the message behind a poison message together with it.
+// For example, if a client crashes with messages 7, 8 and 9 unsettled, only message 7 is reported as abandoned. That crash does
+// not count toward max-deliveries yet, because the store counts only a crash with a single unsettled delivery. After repeated
+// crashes, the store therefore sends message 7 on its own.
 //
-// A client that finishes a message and then ends the link in an orderly way was presumably processing nothing.
+// In two cases, the oldest delivery was presumably only prefetched too, and is exempt:
+//
+//   - The client's latest outcome returned an earlier message, so the client was processing that message. Qpid JMS does this when
+//     a session closes with an unacknowledged message. Without the exemption, the healthy message that follows a poison message
+//     would count failures too, and be dropped with the poison message.
+//   - The client finished a message and then ended the link in an orderly way, so it was processing nothing. See
+//     countFailureEvery for the limit of this exemption.
 func (a *abandoned) settle(sub store.Subscription, defaultOutcome amqp.DeliveryState, isOrderly bool) {
 	removes := false
 	switch defaultOutcome.(type) {

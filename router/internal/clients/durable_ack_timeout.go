@@ -9,12 +9,12 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Overdue takes back deliveries because of the ack-timeout, or because an edge has lost them in a failover. Each is a failed
-// attempt (3.4.5), unless it was never sent, in which case it is released.
-// The store decides which of them count as failures.
+// Overdue revokes deliveries that have exceeded the ack-timeout, or that an edge has lost in a failover. A delivery that was sent
+// is reported as a failed attempt (3.4.5), and the store decides whether to count the failure. A delivery that was never sent is
+// released.
 //
-// A revoked delivery no longer counts against the subscription's limits. The link retains it until the client sends an
-// outcome, and is detached if too many accumulate.
+// A revoked delivery no longer counts against the subscription's limits. The link retains the delivery until the client sends an
+// outcome, and is detached if too many revoked deliveries accumulate.
 func (d *durableLink) Overdue(handles []store.Handle) {
 	undecided, transactional := d.txns.Overdue(d.link, handles)
 	late := make(map[store.Handle]struct{}, len(undecided))
@@ -37,9 +37,10 @@ func (d *durableLink) Overdue(handles []store.Handle) {
 	})
 	d.mu.Unlock()
 	failed, unsent := amqp.Modified{DeliveryFailed: true}, false
-	// Proton and Qpid JMS process a prefetched message even if it is settled, but then send no outcome. The consumer would
-	// seem hung, and a transaction would commit without the acknowledgement. An anycast link has no ack-timeout, and its
-	// client should learn that the publisher no longer waits.
+	// Proton and Qpid JMS process a prefetched message even if the router has settled it, but then send no outcome. The consumer
+	// would seem hung, and a transaction would commit without the acknowledgment. So settle only after the client's outcome. An
+	// anycast link is the exception, because it has no ack-timeout, and its client should learn that the publisher is no longer
+	// waiting.
 	awaitOutcome := transactional || !d.isAnycast()
 	revoked, deferred := d.link.Revoke(isOverdue, failed, awaitOutcome, nil)
 	stale := make(map[store.Handle]bool, len(revoked))
@@ -51,7 +52,7 @@ func (d *durableLink) Overdue(handles []store.Handle) {
 			continue
 		}
 		if d.edge != nil && sub != nil {
-			sub.Unseen(h) // it may still wait at the edge, and a repeated gap report is better than a lost one
+			sub.Unseen(h) // The delivery may still be waiting at the edge, and repeating a gap report is better than losing it.
 		}
 		d.server.metrics.overdue.Inc()
 		d.reportOutcome(h, failed)
@@ -59,7 +60,8 @@ func (d *durableLink) Overdue(handles []store.Handle) {
 	}
 	for _, h := range handles {
 		if !stale[h] {
-			d.lateOutcome(h, nil) // the client never got it or has answered already, so the store must not wait for that
+			// The client never received the delivery or has already answered, so the store must not wait for a late outcome.
+			d.lateOutcome(h, nil)
 		}
 	}
 	if d.server.fwd.Subscribers.TooManyUnsettled(d.link.Conn(), deferred) {
@@ -78,14 +80,15 @@ func (d *durableLink) isAnycast() bool {
 	return uplink != nil && d.queue && uplink.IsAnycast(d.request.Source.Address)
 }
 
-// noteProgress tells the store of a disposition that asks for more time, or that comes after its time.
+// noteProgress reports to the store a disposition that extends the ack-timeout, or that arrives after the delivery was revoked.
 func (d *durableLink) noteProgress(o *endpoint.Outcome) {
 	h, isStored := o.Cookie.(store.Handle)
 	_, isReceived := o.State.(amqp.Received)
 	switch {
 	case !isStored || o.Lost:
 	case isReceived && !o.Final:
-		// This is the only state that decides nothing (3.4.1). More clients can send it than a flow with properties.
+		// The router treats the delivery state received as a request for more time, because it is the only state that is not an
+		// outcome (3.4.1). More clients can send this state than can send a flow with properties.
 		if sub := d.subscription(); sub != nil {
 			sub.Extend(h)
 		}
@@ -103,7 +106,7 @@ func (d *durableLink) lateOutcome(h store.Handle, state amqp.DeliveryState) {
 // flow handles a flow from the client or its edge.
 func (d *durableLink) flow() {
 	if d.edge != nil && d.link.ReceivedFlowProperties()[wire.PropEdgeLateOutcome] != nil {
-		d.lateOutcome(store.Handle{}, nil) // the delivery came through an earlier uplink
+		d.lateOutcome(store.Handle{}, nil) // The edge received the delivery on an earlier uplink, so this link has no handle for it.
 	}
 	d.credit()
 }

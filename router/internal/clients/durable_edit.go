@@ -8,10 +8,11 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// An operator can edit a subscription while its links stay attached. So a link may receive from addresses that its source
-// does not name, and may compete with other links although it has not asked to.
+// An operator can edit a subscription while its links stay attached. A link may therefore receive from addresses that its source
+// does not name, and may compete with other links without having asked for sharing.
 
-// followEdit records the addresses and the sharing that the store reports. An empty address means no change.
+// followEdit records the addresses and the sharing that the store reports. An empty address means that the addresses are
+// unchanged.
 func (d *durableLink) followEdit(address, stored string, properties map[amqp.Symbol]any) {
 	d.mu.Lock()
 	d.shared = properties[wire.PropShared] == true
@@ -26,7 +27,7 @@ func (d *durableLink) followEdit(address, stored string, properties map[amqp.Sym
 	}
 }
 
-// authorizeAddress ends the link unless it may receive from all addresses of its subscription and its backlog (G13).
+// authorizeAddress ends the link unless the user may receive from all addresses of the subscription and of its backlog (G13).
 func (d *durableLink) authorizeAddress() {
 	d.mu.Lock()
 	address, stored := d.address, d.stored

@@ -5,8 +5,8 @@ import (
 	"github.com/posthouse/posthouse/router/common/store"
 )
 
-// lookup is a link without a source, which finds a subscription by its name. JMS unsubscribes by closing such a link, and gives
-// it no credit. Any other client gives credit, and then receives. It belongs to the connection's reader goroutine.
+// lookup is a link without a source, which finds a subscription by name. A JMS client unsubscribes by closing such a link, and
+// never gives credit. Any other client gives credit in order to receive. A lookup is owned by the connection's reader goroutine.
 type lookup struct {
 	client    *clientConn
 	link      *durableLink
@@ -17,13 +17,13 @@ type lookup struct {
 func (k *lookup) consumeIfAsked() {
 	d := k.link
 	k.hasCredit = k.hasCredit || d.link.Requested() > 0
-	// The lookup must have succeeded, or early credit would bypass its check that the subscription is unused.
+	// Wait until the lookup has succeeded. Otherwise early credit would bypass the check that the subscription is unused.
 	if !k.hasCredit || d.link.Pending() {
 		return
 	}
 	sub := d.subscription()
 	if sub == nil {
-		return // it has ended, or has been replaced already
+		return // the lookup has ended, or has already been replaced
 	}
 	d.end()
 	d.server.metrics.durableLinks.Dec()

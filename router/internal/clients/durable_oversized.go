@@ -7,18 +7,19 @@ import (
 	"github.com/posthouse/posthouse/router/common/store"
 )
 
-// A stored message that exceeds a receiver's max-message-size stays stored (G1). The router checks the size, and not
-// the shard's leader, because only the router knows the header and annotations that the delivery adds. An edge passes
-// its client's limit upstream, so the interior router checks for it.
+// A stored message that exceeds a receiver's max-message-size stays stored (G1). The size is checked by the router, not by the
+// shard's leader, because only the router knows the header and annotations that the delivery adds. An edge forwards its client's
+// limit to the interior router, which does the check.
 
 const (
-	// settleGrace is how long a link that must end waits for the client to receive or settle one more earlier delivery.
+	// settleGrace is how long detachWhenSettled waits for the client to make progress by receiving or settling an earlier
+	// delivery.
 	settleGrace = 2 * time.Second
 	settlePoll  = 20 * time.Millisecond
 )
 
-// returnOversizedLocked returns a message of the given size to the store. A competing consumer continues with the
-// next message. An exclusive subscriber must not skip one (G3), so its link ends.
+// returnOversizedLocked returns to the store a message whose size, in bytes, exceeds the link's limit. A competing consumer
+// continues with the next message. An exclusive subscriber must not skip a message (G3), so its link ends.
 func (d *durableLink) returnOversizedLocked(m *store.Delivery, size uint64) {
 	m.Discard()
 	limit := d.request.MaxMessageSize
@@ -35,8 +36,8 @@ func (d *durableLink) returnOversizedLocked(m *store.Delivery, size uint64) {
 		m.Handle.Seq, size, limit))
 }
 
-// detachWhenSettled ends the link once the client has settled the earlier deliveries, or has stopped making progress.
-// Ending it at once would discard them on every attach, and the subscriber would never advance.
+// detachWhenSettled ends the link once the client has settled the earlier deliveries, or has stopped making progress. Ending the
+// link immediately would discard the earlier deliveries on every attach, and the subscriber would never advance.
 func (d *durableLink) detachWhenSettled(err *amqp.Error) {
 	var outstanding int
 	var frames uint64

@@ -18,13 +18,14 @@ const propStart amqp.Symbol = "posthouse:start"
 // filterStreamOffset is the descriptor of the filter with which RabbitMQ's clients give a start position.
 const filterStreamOffset amqp.Symbol = "rabbitmq:stream-offset-spec"
 
-// withStart returns a receiver's attach as the store needs it if the link has a start position, and otherwise a itself.
+// withStart rewrites the attach of a receiver that has a start position into the form that the store needs, and returns the copy.
+// Any other attach is returned unchanged.
 //
-// Only a subscription can replay messages. So a non-durable receiver gets one with a random name, which ends with the
-// link. Its max-messages and max-age default to the policy's caps, because the defaults are meant for a backlog and would
-// cut a history short. The store chooses its max-bytes.
+// Only a subscription can replay messages, so a non-durable receiver gets a subscription that has a random name and ends with the
+// link. That subscription's max-messages and max-age default to the policy's caps, because the policy's defaults are meant for a
+// backlog and would truncate a history. The store chooses max-bytes.
 func (h *clientConn) withStart(a *amqp.Attach) *amqp.Attach {
-	if a.Source == nil || h.edge != nil { // an edge has done this for its client
+	if a.Source == nil || h.edge != nil { // an edge has already rewritten its client's attach
 		return a
 	}
 	start, ok := a.Properties[propStart]
@@ -54,7 +55,7 @@ func (h *clientConn) withStart(a *amqp.Attach) *amqp.Attach {
 	return &changed
 }
 
-// isReader reports whether withStart has given a link its subscription, here or at an edge.
+// isReader reports whether the link's subscription was added by withStart, at this router or at an edge.
 func isReader(a *amqp.Attach) bool {
 	name, _ := wire.PropertyText(a.Properties[wire.PropSubscription])
 	return model.IsReaderName(name) && a.Source.ExpiryPolicy == amqp.ExpireLinkDetach
@@ -68,8 +69,8 @@ func streamOffsetFilter(s *amqp.Source) (amqp.Filter, bool) {
 	return s.Filter[i], true
 }
 
-// startOfStreamOffset converts the value of RabbitMQ's filter to one of propStart. The store refuses what is left as it
-// is.
+// startOfStreamOffset converts the value of RabbitMQ's filter to a value of propStart. A value that cannot be converted is
+// returned unchanged, for the store to refuse.
 func startOfStreamOffset(value any) any {
 	text, _ := wire.PropertyText(value)
 	units := map[string]string{"D": "d", "h": "h", "m": "m", "s": "s"}
@@ -86,7 +87,7 @@ func startOfStreamOffset(value any) any {
 	return value
 }
 
-// echoStreamOffset adds RabbitMQ's filter to the source of an attach response if the link has started there.
+// echoStreamOffset adds RabbitMQ's filter to the source of an attach response if the filter determined the link's start position.
 func echoStreamOffset(response, requested *amqp.Attach) {
 	_, ignored := response.Properties["posthouse:start-ignored"]
 	if _, overridden := requested.Properties[propStart]; ignored || overridden || requested.Source == nil {

@@ -8,19 +8,21 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Shared subscriptions. The store holds them, durable or not, and their links compete like the receivers of a queue.
+// Shared subscriptions. The store holds every shared subscription, durable or not. The links of a shared subscription compete
+// like the receivers of a queue.
 
 // capabilitySharedSubs offers shared subscriptions on a connection or a link (AMQP JMS mapping).
 const capabilitySharedSubs amqp.Symbol = "SHARED-SUBS"
 
-// isShared reports whether a link with a source asks for a shared subscription. The store checks the property's value.
+// isShared reports whether a link, which must have a source, asks for a shared subscription. The store validates the value of
+// wire.PropShared.
 func isShared(a *amqp.Attach) bool {
 	text, _ := wire.PropertyText(a.Properties[wire.PropShared])
 	return slices.Contains(a.Source.Capabilities, capabilityShared) || a.Properties[wire.PropShared] == true || text == "true"
 }
 
-// sharingCapabilities returns those of a source's capabilities that the router honors for a shared subscription. The
-// receivers of a queue compete anyway.
+// sharingCapabilities returns the requested source capabilities that the router honors for a shared subscription. The result is
+// nil for a queue, whose receivers compete anyway.
 func sharingCapabilities(requested []amqp.Symbol) []amqp.Symbol {
 	if !slices.Contains(requested, capabilityShared) || slices.Contains(requested, capabilityQueue) {
 		return nil
@@ -28,7 +30,8 @@ func sharingCapabilities(requested []amqp.Symbol) []amqp.Symbol {
 	return intersect(requested, capabilityShared, capabilityGlobal)
 }
 
-// setSharing fills in how a link shares its subscription. A lookup has no source, so it desires the capabilities instead.
+// setSharing sets the fields of r that say how a link shares its subscription. A lookup has no source, so it sends
+// capabilityGlobal as a desired capability of the link instead.
 func setSharing(r *store.SubscribeRequest, a *amqp.Attach) {
 	if a.Source == nil {
 		r.Global = slices.Contains(a.DesiredCapabilities, capabilityGlobal)

@@ -8,11 +8,16 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// staleDetector finds the stored deliveries that may be stale (G4). While a router is frozen or cut off, the cluster gives its
-// deliveries to other consumers. The router still has its copies, and must not send them as first deliveries.
+// staleDetector finds the stored deliveries that may be stale (G4). While a router is frozen or partitioned, the cluster
+// redelivers the router's messages to other consumers. The router still has its copies, and must not send them as first
+// deliveries.
 //
-// The copies are marked, not discarded. The cluster may not have declared the router lost, and would then wait for their
-// outcomes. Returning them instead would let later messages overtake them (G3).
+// The detector runs a periodic check. With the default peerTimeout of 3 s, the tolerance is 2 s and a check runs every 200 ms. If
+// more than 2 s pass between two checks, the router was frozen, and all deliveries that it holds, or receives in the next 3 s,
+// may be stale. While the router has no quorum, the deliveries that have waited for more than 2 s may be stale.
+//
+// The copies are marked, not discarded, because the cluster may not have declared the router lost, and would then wait for the
+// outcomes. Returning the copies to the store instead would let later messages overtake them (G3).
 type staleDetector struct {
 	peerTimeout    time.Duration
 	partitionedFor func() time.Duration
@@ -30,8 +35,8 @@ func (w *staleDetector) run(ctx context.Context) {
 	tick.Every(ctx, w.tolerance()/10, func() { w.check(time.Now()) })
 }
 
-// tolerance is the shortest absence after which a peer can time out. The last keepalive may precede the absence by a third
-// of the timeout.
+// tolerance returns the shortest freeze or partition after which a peer can time out. That is two thirds of peerTimeout, because
+// the last keepalive may have been sent a third of the timeout earlier.
 func (w *staleDetector) tolerance() time.Duration { return w.peerTimeout * 2 / 3 }
 
 func (w *staleDetector) check(now time.Time) {
@@ -40,11 +45,12 @@ func (w *staleDetector) check(now time.Time) {
 	switch {
 	case last == nil:
 	case w.wasFrozen(last, now):
-		// Stale copies are still to come: from socket buffers, and from a leader on this node that has not yet noticed its
-		// successor. Those sessions end within the timeout.
+		// More stale copies may arrive: from socket buffers, and from a leader on this node that has not yet noticed that it was
+		// replaced. The sessions that carry these copies end within peerTimeout.
 		next.staleBefore = now.Add(w.peerTimeout)
 	case w.partitionedFor() > 0 && now.Sub(last.staleBefore) > w.tolerance():
-		// A recent delivery shows that its leader is in contact. So an election in meta marks only those that have waited long.
+		// A recent delivery shows that its shard's leader is reachable. Mark only the deliveries that have waited longer than the
+		// tolerance, so that an election in meta does not mark the rest.
 		next.staleBefore = now.Add(-w.tolerance())
 	default:
 		next.staleBefore = last.staleBefore
@@ -58,12 +64,12 @@ func (w *staleDetector) wasFrozen(last *staleCheck, now time.Time) bool {
 	return max(now.Sub(last.at), onWallClock) > w.tolerance()
 }
 
-// mayBeStale reports whether another consumer may have got a message since its delivery reached the router.
+// mayBeStale reports whether another consumer may have received a message since its delivery reached the router.
 func (w *staleDetector) mayBeStale(arrived, now time.Time) bool {
 	last := w.last.Load()
 	if last == nil || arrived.IsZero() {
 		return false
 	}
-	// After a freeze, a delivery can come before the next check.
+	// After a freeze, this call can precede the next check, so test for a freeze here too.
 	return arrived.Before(last.staleBefore) || w.wasFrozen(last, now)
 }

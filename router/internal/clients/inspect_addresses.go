@@ -11,7 +11,7 @@ import (
 
 // AddressUse says that a client's link publishes or subscribes to an address.
 type AddressUse struct {
-	Address string // a result of ListedAddress; a subscriber's may be a pattern or a list
+	Address string // Address is a result of naming.ListingName. For a subscriber, it may be a pattern or a list.
 
 	conn *connectionEntry
 	link *endpoint.LinkInfo
@@ -23,8 +23,8 @@ func (u AddressUse) Publisher() bool { return u.link.Role == amqp.RoleReceiver }
 // Link returns a snapshot of the link.
 func (u AddressUse) Link() LinkInfo { return describe(u.conn, u.link) }
 
-// AddressUses iterates over the addresses of this node's client links. An anonymous link appears once for each address to
-// which it has recently published. The links of edge routers are left out, because each edge reports its own clients.
+// AddressUses iterates over the addresses of this node's client links. An anonymous link appears once for each address to which
+// it has recently published. The links of edge routers are omitted, because each edge reports its own clients.
 func (srv *Server) AddressUses(yield func(AddressUse) bool) {
 	for _, x := range srv.connections.from(0) {
 		if x.client.edge != nil {
@@ -44,7 +44,7 @@ func (srv *Server) AddressUses(yield func(AddressUse) bool) {
 	}
 }
 
-// listedAddresses returns the different addresses that a link uses.
+// listedAddresses returns the distinct addresses that a link uses, as they appear in listings.
 func (h *clientConn) listedAddresses(l *endpoint.LinkInfo) []string {
 	address := h.addressOf(l)
 	if address == quorumAddress {

@@ -13,7 +13,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/naming"
 )
 
-// connectionList holds the open client connections for inspection. They are numbered from 1 since the node started.
+// connectionList holds the open client connections for inspection. Connections are numbered from 1 after each start of the node.
 type connectionList struct {
 	mu     sync.Mutex
 	last   uint64
@@ -21,7 +21,7 @@ type connectionList struct {
 	closed trafficTotals      // the traffic of connections that have closed
 }
 
-// connectionEntry is an entry of a connectionList.
+// connectionEntry is an open connection in a connectionList.
 type connectionEntry struct {
 	number uint64
 	conn   *endpoint.Conn
@@ -68,7 +68,7 @@ func (l *connectionList) find(number uint64) *connectionEntry {
 	return nil
 }
 
-// from returns the connections with that number or a higher one.
+// from returns the connections whose numbers are at least number.
 func (l *connectionList) from(number uint64) []*connectionEntry {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -117,12 +117,12 @@ func product(properties map[amqp.Symbol]any) string {
 	return name + version
 }
 
-// Filter selects connections or links. An empty field matches everything, except that links to $quorum match only
-// if Address names it.
+// Filter selects connections or links. An empty field matches everything, except that links to $quorum match only if Address is
+// $quorum.
 type Filter struct {
 	User string
 
-	// These apply to links. A connection matches if one of its links does.
+	// These fields apply to links. A connection matches if any of its links matches.
 	Address      string
 	Subscription string
 	StalledFor   time.Duration // the link has been stalled for at least this long
@@ -145,8 +145,8 @@ func (f *Filter) matchLink(x *connectionEntry, l *endpoint.LinkInfo) bool {
 	return (f.Subscription == "" || i.Subscription == f.Subscription) && (f.StalledFor == 0 || stalled)
 }
 
-// Connections returns up to limit client connections, starting at the number from. next is the value of from for the
-// next page, or 0 after the last.
+// Connections returns up to limit client connections that match filter, starting at the connection number from. next is the value
+// of from for the next page, or 0 after the last page.
 func (srv *Server) Connections(filter Filter, from uint64, limit int) (infos []ConnectionInfo, next uint64) {
 	for _, x := range srv.connections.from(from) {
 		if (filter.User != "" && naming.UserOf(x.conn) != filter.User) || (filter != (Filter{User: filter.User}) && !x.hasLink(&filter)) {
@@ -183,8 +183,8 @@ func (srv *Server) Connection(number uint64) (ConnectionInfo, bool) {
 	return x.info(), true
 }
 
-// CloseConnection closes a client connection with amqp:connection:forced, and returns its last state and whether it
-// existed. It does not wait for the client's close.
+// CloseConnection closes a client connection with amqp:connection:forced. It returns the connection's last state, and whether the
+// connection existed, without waiting for the client's close.
 func (srv *Server) CloseConnection(number uint64, reason string) (ConnectionInfo, bool) {
 	x := srv.connections.find(number)
 	if x == nil {

@@ -37,7 +37,7 @@ type LinkInfo struct {
 	Stalled  Stall
 }
 
-// Stall says since when and why a link that has messages to transfer cannot transfer them.
+// Stall says since when, and why, a link has been unable to transfer its waiting messages.
 type Stall struct {
 	Since  time.Time // zero if the link is not stalled
 	Reason string
@@ -46,8 +46,8 @@ type Stall struct {
 // Publisher reports whether the client is the sender.
 func (i *LinkInfo) Publisher() bool { return i.Role == amqp.RoleReceiver }
 
-// Links returns up to limit client links, starting at from. If conn is not 0, it lists only that connection. If more is
-// true, next is the value of from for the next page.
+// Links returns up to limit client links that match filter, starting at from. If conn is not 0, only the links of that connection
+// are listed. If more is true, next is the value of from for the next page.
 func (srv *Server) Links(filter Filter, conn uint64, from LinkPosition, limit int) (infos []LinkInfo, next LinkPosition, more bool) {
 	for _, x := range srv.connections.from(max(from.Connection, conn)) {
 		if conn != 0 && x.number != conn {
@@ -88,7 +88,7 @@ func (h *clientConn) addressOf(l *endpoint.LinkInfo) string {
 		spelling = l.Source.Address
 		mayBeList = subscribesToTopic(&amqp.Attach{Source: l.Source, Properties: l.Properties})
 	}
-	address, _ := h.parseAddress(spelling, mayBeList) // a link with an invalid one is about to be refused
+	address, _ := h.parseAddress(spelling, mayBeList) // A link with an invalid address is about to be refused.
 	return address.Name
 }
 
@@ -117,7 +117,7 @@ func (c *consumer) describe(i *LinkInfo) {
 	i.Waiting = s.Waiting
 	i.Dropped = s.Dropped
 	since, stuck := s.StalledSince, s.TooManyUnsettled
-	// A balancer or a temporary queue keeps the messages for all its consumers.
+	// A balancer or a temporary queue has one backlog for all its consumers.
 	var shared int
 	var sharedSince time.Time
 	if x := anycast.At(c.entry); x != nil {
@@ -165,7 +165,7 @@ func (d *durableLink) describe(i *LinkInfo) {
 	if out := uint64(i.Unsettled + i.Queued); !i.NoCreditSince.IsZero() && (i.Waiting > 0 || d.backlog > out) {
 		i.Stalled = Stall{latest(i.NoCreditSince, d.backlogSince), stallReason(i, false)}
 	}
-	// A hung consumer may have credit left, and the others may have emptied the backlog.
+	// A hung consumer may have credit left, and other consumers may have emptied the backlog, so the check above can miss it.
 	isSlow := !i.OldestSince.IsZero() && time.Since(i.OldestSince) >= model.SlowAck
 	if isSlow && !d.request.Browse {
 		i.Stalled = Stall{i.OldestSince, "the client has not settled its oldest delivery"}

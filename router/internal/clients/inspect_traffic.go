@@ -68,7 +68,8 @@ func (srv *Server) Traffic(maxAddresses int) Traffic {
 	return t
 }
 
-// all returns the open connections and the totals of the closed ones atomically, so that each counts exactly once.
+// all atomically returns the open connections and the totals of the closed connections, so that each connection counts exactly
+// once.
 func (l *connectionList) all() ([]*connectionEntry, trafficTotals) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

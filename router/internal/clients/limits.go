@@ -18,13 +18,15 @@ func (srv *Server) errTooManyConnections() *amqp.Error {
 		"node %s has reached its limit of %d client connections (amqp.max-connections)", srv.cfg.Node, srv.cfg.MaxConnections)
 }
 
-// admit charges a connection that has opened to its user, or returns the error for the client.
+// admit charges a newly opened connection to its user, or returns the error for the client.
 func (h *clientConn) admit(c *endpoint.Conn, open *amqp.Open) *amqp.Error {
 	srv := h.server
 	// Edges and bridges need no free slot, so that a flood of clients cannot disconnect them.
 	if h.edge != nil {
 		h.account = srv.ledger.Unlisted(h.memoryUser(c))
-		// The system's name lets the edge use the last tenth, which is closed to its users one by one (see payer).
+		// An ordinary user who holds more than half of a bound may not use the last tenth. An edge serves many users, so its
+		// connection gets a system account (the name begins with $), which is exempt from that rule. The rule applies to each of
+		// the edge's users separately instead (see payer).
 		if err := c.SetAccount(srv.ledger.Unlisted("$edge")); err != nil {
 			return srv.overLimit(refusedConnections, err)
 		}
@@ -32,7 +34,7 @@ func (h *clientConn) admit(c *endpoint.Conn, open *amqp.Open) *amqp.Error {
 	}
 	if h.bridge != nil {
 		h.account = srv.ledger.Unlisted(model.BridgeUser)
-		h.account.Charge(account.Connections, 1) // for its socket to the broker
+		h.account.Charge(account.Connections, 1) // for the bridge's socket to the broker
 		return nil
 	}
 	h.account = srv.ledger.Account(naming.UserOf(c))
@@ -46,7 +48,7 @@ func (h *clientConn) admit(c *endpoint.Conn, open *amqp.Open) *amqp.Error {
 	return refusal
 }
 
-// admitClient claims what a client needs besides its slot.
+// admitClient does the rest of a client's admission, after admit has taken the connection slot.
 func (h *clientConn) admitClient(c *endpoint.Conn, open *amqp.Open) (refusal *amqp.Error) {
 	srv := h.server
 	if h.waits, refusal = parseOutageProperty(open); refusal != nil {
@@ -71,7 +73,7 @@ func (srv *Server) overLimit(what string, refusal error) *amqp.Error {
 	return amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "node %s: %v", srv.cfg.Node, refusal)
 }
 
-// linkCharge is one link slot and some memory, which a user pays for a link or a temporary address.
+// linkCharge is what a user is charged for a link or a temporary address: one slot of Config.MaxLinks, and memory in bytes.
 type linkCharge struct {
 	payer        *account.Account
 	memory       uint64
@@ -114,8 +116,8 @@ func (h *clientConn) chargeLink(l endpoint.Link) (linkCharge, *amqp.Error) {
 	return charge, nil
 }
 
-// payer returns the account for a link. A receiver at an edge is charged to its own user, so that the edge's other users
-// can still attach.
+// payer returns the account that is charged for a link. An edge's receiver is charged to the receiver's user rather than to the
+// edge, so that the edge's other users can still attach.
 func (h *clientConn) payer(l endpoint.Link) *account.Account {
 	if _, receives := l.(*endpoint.Sender); !receives || h.edge == nil {
 		return h.account
@@ -131,12 +133,12 @@ func (h *clientConn) payer(l endpoint.Link) *account.Account {
 func linkMemory(a *amqp.Attach) uint64 {
 	const (
 		overhead = 3 << 10
-		copies   = 2 // of names, addresses and properties: in keys, indexes and requests
+		copies   = 2 // copies of names, addresses and properties, in keys, indexes and requests
 	)
 	return uint64(overhead + copies*a.Footprint())
 }
 
-// selectorMemory returns the size of the parsed selector of a source, which may be nil.
+// selectorMemory returns the size in bytes of a source's parsed selector. source may be nil.
 func (h *clientConn) selectorMemory(source *amqp.Source) uint64 {
 	if source == nil {
 		return 0
@@ -146,8 +148,8 @@ func (h *clientConn) selectorMemory(source *amqp.Source) uint64 {
 	if text == "" {
 		return 0
 	}
-	// Parsing takes up to 8 MiB, so many connections could exhaust the memory by parsing at the same time. A handler may wait
-	// here, because the holder of the slot only computes. Without a deadline or MaxWaiting, Acquire cannot fail.
+	// Parsing takes up to 8 MiB, so many connections could exhaust the memory by parsing at the same time. A handler may block
+	// here, because the holder of the slot only computes and never waits. Without a deadline or MaxWaiting, Acquire cannot fail.
 	release, _ := h.server.parsing.Acquire(context.Background(), h.account.User())
 	defer release()
 	return uint64(selector.CostOf(text).Memory)

@@ -5,9 +5,9 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// Link names. Only durable subscriptions are stolen across connections, and the store does that. Other links with equal
-// names coexist on different connections, which departs from AMQP 2.6.1: hosts that share a configuration often share
-// their container-id and link names too. Within one connection a name still identifies one link in each direction.
+// Link names. Only links to durable subscriptions are stolen across connections, and the store does that. Other links with equal
+// names coexist on different connections. This departs from AMQP 2.6.1, because hosts that share a configuration often share a
+// container-id and link names too. Within one connection, a name still identifies one link in each direction.
 
 // linkName identifies a link within its connection.
 type linkName struct {
@@ -20,7 +20,7 @@ func nameOf(l endpoint.Link) linkName {
 	return linkName{l.Name(), publisher}
 }
 
-// claimName gives l its name and detaches the link of the same connection that had it.
+// claimName registers l under its name. If another link of the connection has that name, claimName detaches the other link.
 func (h *clientConn) claimName(l endpoint.Link) {
 	name := nameOf(l)
 	if old := h.named[name]; old != nil && old != l { // a consumer claims its name again when it joins a queue
@@ -32,7 +32,7 @@ func (h *clientConn) claimName(l endpoint.Link) {
 	h.named[name] = l
 }
 
-// releaseName frees the name of a detached link, unless another link has claimed it.
+// releaseName frees the name of a detached link, unless another link has claimed the name.
 func (h *clientConn) releaseName(l endpoint.Link) {
 	if name := nameOf(l); h.named[name] == l {
 		delete(h.named, name)

@@ -9,7 +9,8 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// Dial returns an in-process connection with the identity of login. It waits until ServeLocal takes it, or ctx ends.
+// Dial returns an in-process connection with the identity of login. It blocks until ServeLocal accepts the connection, or ctx
+// ends.
 func (srv *Server) Dial(ctx context.Context, login *auth.Login) (net.Conn, error) {
 	client, server := net.Pipe()
 	select {
@@ -20,7 +21,7 @@ func (srv *Server) Dial(ctx context.Context, login *auth.Login) (net.Conn, error
 	}
 }
 
-// ServeLocal serves the connections from Dial. It returns when ctx is done and all have ended.
+// ServeLocal serves the connections from Dial. It returns when ctx is done and all connections have ended.
 func (srv *Server) ServeLocal(ctx context.Context) {
 	var wg sync.WaitGroup
 	defer wg.Wait()

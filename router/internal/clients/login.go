@@ -12,7 +12,8 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Logins (G13). Package auth checks the credentials; this file offers the mechanisms, and says who is acting.
+// Logins (G13). Package auth checks the credentials. This file offers the SASL mechanisms, and identifies the auth.Actor of a
+// connection.
 
 // authentication returns the SASL settings for one client connection.
 func (srv *Server) authentication(login *auth.Login) *endpoint.Authentication {
@@ -26,7 +27,7 @@ func (srv *Server) authentication(login *auth.Login) *endpoint.Authentication {
 			}
 			if auth.IsJWT(password) {
 				err := login.JWT(user, password)
-				return login.Actor().User, err // the token chooses the user if the client has named none
+				return login.Actor().User, err // if the client has named no user, the token determines the user
 			}
 			return user, login.Password(user, password)
 		},
@@ -50,7 +51,8 @@ func (srv *Server) authentication(login *auth.Login) *endpoint.Authentication {
 			login.Presented(chains)
 		},
 		Finish: func(err error) error {
-			// The TLS handshake cannot ensure this alone: some listeners have no TLS, or ask for no certificate.
+			// The TLS handshake alone cannot enforce RequireCertificate, because some listeners have no TLS, or ask for no
+			// certificate.
 			if err == nil && srv.cfg.RequireCertificate {
 				err = srv.checkCertificateOwner(presented, login.Actor().User)
 			}
@@ -63,8 +65,9 @@ func (srv *Server) authentication(login *auth.Login) *endpoint.Authentication {
 		},
 	}
 	if s := srv.cfg.Guard.State(); open && (s == nil || len(s.Users) == 0) {
-		// There are no users, and so no password to check or to protect. Some clients insist on PLAIN if their URL has
-		// credentials, such as guest:guest. SCRAM cannot succeed unless the server knows the password.
+		// There are no users, and so no password to check or to protect. Accept any PLAIN login, because some clients insist on
+		// PLAIN if their URL has credentials, such as guest:guest. Do not offer SCRAM, which cannot succeed unless the server
+		// knows the password.
 		a.Check = func(_, _, _ string) (string, error) { return "", nil }
 		a.PlainNeedsTLS = false
 		a.SCRAM = nil
@@ -117,7 +120,7 @@ func (h *clientConn) actor(c *endpoint.Conn) auth.Actor {
 	}
 	var actor auth.Actor
 	if h.login != nil {
-		actor = h.login.Actor() // names the holder of a token
+		actor = h.login.Actor() // names the token's holder, if there is a token
 	}
 	actor.Via = auth.ViaAMQP
 	actor.User = naming.UserOf(c)

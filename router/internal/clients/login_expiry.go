@@ -11,23 +11,24 @@ import (
 )
 
 const (
-	// expirySpread keeps clients whose tokens expire together from reconnecting together. It only ever delays the close:
-	// a client that is closed early would present the same token again.
+	// expirySpread is the maximum random delay before an expired login is closed, so that clients whose tokens expire together do
+	// not all reconnect together. The close is never moved earlier, because the client would then present the same token again.
 	expirySpread = time.Minute
-	// maxExpiryDrain bounds how long unfinished work keeps an expired login alive, whatever Config.Drain is.
+	// maxExpiryDrain bounds how long unfinished work keeps an expired login alive, regardless of Config.Drain.
 	maxExpiryDrain = time.Minute
-	// maxRetiredKeyDrain is shorter, because an issuer also retires a key that was stolen.
+	// maxRetiredKeyDrain replaces maxExpiryDrain when the token's signing key is retired. It is shorter, because the issuer may
+	// have retired the key after a theft.
 	maxRetiredKeyDrain = 10 * time.Second
 )
 
 // loginExpiry controls the end of a connection that has logged in with a token.
 type loginExpiry struct {
-	onKeyRetired func() // begins the end now, unless it has begun; does not block
+	onKeyRetired func() // starts the drain and close, unless already started; does not block
 	stop         func() // must be called when the connection has ended
 }
 
-// closeAtExpiry arranges that a connection whose token has expired finishes its work, as in a drain, and is closed.
-// It returns nil if the login does not expire.
+// closeAtExpiry starts a timer for the expiry of the connection's token. The connection then finishes its work, as in a drain,
+// and is closed. The result is nil if the login does not expire.
 func (h *clientConn) closeAtExpiry(c *endpoint.Conn) *loginExpiry {
 	if h.login == nil || h.login.Actor().Via != auth.ViaAMQP {
 		return nil // an edge, a bridge, or the console, whose sessions have their own lifetime

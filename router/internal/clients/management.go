@@ -7,7 +7,8 @@ import (
 	"github.com/posthouse/posthouse/router/internal/management"
 )
 
-// SetQueueAdmin sets what serves /management. If it is nil, requests get an error. It must be called before Start.
+// SetQueueAdmin sets the implementation that serves /management. If queues is nil, requests get an error. SetQueueAdmin must be
+// called before Start.
 func (srv *Server) SetQueueAdmin(queues store.QueueAdmin) {
 	srv.management = management.NewService(management.Config{
 		Node: srv.cfg.Node, Queues: queues, CheckNewQueue: srv.fwd.Publishers.CheckNewQueue,

@@ -5,14 +5,14 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promauto"
 )
 
-// Values of the label that says what a refusal applied to.
+// Values of the label "what" of the metric refused_total.
 const (
 	refusedConnections = "connections"
 	refusedLinks       = "links"
 	refusedStopping    = "stopping" // a connection refused while the node is drained or stopping
 )
 
-// clientMetrics are the metrics of client connections and durable links. Package forward registers the others.
+// clientMetrics are the metrics of client connections and durable links. Package forward registers the other metrics.
 type clientMetrics struct {
 	connections  prometheus.Gauge
 	durableLinks prometheus.Gauge

@@ -14,9 +14,10 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Attaches and acknowledgements in mode second wait for an outage to end, as publishes do (forward/publisher/outage.go).
+// By default, attaches, and acknowledgments in receiver settle mode second, wait for an outage to end, as publishes do
+// (forward/publisher/outage.go).
 
-// propOutage is the connection property with which a client asks for errors instead. Its value is a model.Outage.
+// propOutage is the connection property with which a client asks for errors instead of waiting. Its value is a model.Outage.
 const propOutage amqp.Symbol = "posthouse:outage"
 
 // parseOutageProperty reports whether a client's requests wait during an outage.
@@ -43,8 +44,9 @@ func retryAttach(l endpoint.Link, attach func()) {
 	time.AfterFunc(forward.TickInterval, func() { l.Post(attach) })
 }
 
-// outageWatch closes the connections that wait at a router which has long been without a quorum, because another node may have one.
-// An edge looks for such a node itself, so its clients go on waiting. Only Server.Tick uses it.
+// outageWatch closes the connections that are waiting for an outage to end, once the router has had no quorum for
+// Config.OutageTimeout (30 s), because another node may have a quorum. An edge looks for such a node itself, so an edge's clients
+// keep waiting. Only Server.Tick uses outageWatch.
 type outageWatch struct {
 	server    *Server
 	lastSweep time.Time
@@ -52,7 +54,7 @@ type outageWatch struct {
 
 func (w *outageWatch) tick(now time.Time) {
 	srv := w.server
-	// Some clients return to this node and send again at once. The pause between sweeps keeps them from spinning.
+	// Some clients reconnect to this node and resend immediately. The pause between sweeps keeps such clients from spinning.
 	if srv.store.PartitionedFor() < srv.cfg.OutageTimeout || now.Sub(w.lastSweep) < srv.cfg.OutageTimeout/3 {
 		return
 	}
@@ -65,8 +67,8 @@ func (w *outageWatch) tick(now time.Time) {
 	}
 }
 
-// closeIfWaiting closes the connection if an attach, a publish or an acknowledgement waits. Other connections may be carrying direct
-// traffic, and stay (G9).
+// closeIfWaiting closes the connection if an attach, a publish or an acknowledgment is waiting for the outage to end. Other
+// connections stay open, because they may be carrying direct traffic (G9).
 func (h *clientConn) closeIfWaiting(cause *amqp.Error) {
 	h.mu.Lock()
 	links := slices.Collect(maps.Keys(h.links))
@@ -82,8 +84,8 @@ func (h *clientConn) closeIfWaiting(cause *amqp.Error) {
 	}
 }
 
-// WaitsForRecovery reports whether the link waits without a timeout: for an outcome in mode second to be committed, or to join
-// the bound queue that has replaced its own.
+// WaitsForRecovery reports whether the link is waiting without a timeout: either for an outcome in mode second to be committed,
+// or to join the bound queue that has replaced the link's queue.
 func (d *durableLink) WaitsForRecovery() bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -91,7 +93,8 @@ func (d *durableLink) WaitsForRecovery() bool {
 	return d.request.WaitsInOutage && (len(d.second) > 0 || isMoving)
 }
 
-// retryInOutage subscribes again later if the store's refusal is due to an outage that the link waits for, and reports whether so.
+// retryInOutage schedules another subscribe if the store's refusal is due to an outage and the link waits during outages. It
+// reports whether a retry was scheduled.
 func (d *durableLink) retryInOutage(refusal *amqp.Error) bool {
 	if !d.request.WaitsInOutage || !store.IsOutage(refusal) {
 		return false

@@ -16,8 +16,8 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// The permissions of links (G13). A link is authorized when it attaches, and again whenever the permissions of
-// its connection change. Package forward checks individual messages, and the store whether a subscription is new.
+// The permissions of links (G13). A link is authorized when it attaches, and again whenever the connection's permissions change.
+// Package forward authorizes individual messages, and the store refuses to create a subscription without the permission to do so.
 
 // AuthChanged applies new users, roles and grants to all connections.
 func (srv *Server) AuthChanged() {
@@ -27,8 +27,9 @@ func (srv *Server) AuthChanged() {
 	srv.forgetRemovedUsers()
 }
 
-// reauthorizeSoon calls reauthorize, which needs the connection's locks. If they are busy, the call finishes in the
-// background, so that it delays no other revocation. Calls may overtake each other: each applies the latest permissions.
+// reauthorizeSoon calls reauthorize, which needs the connection's locks. If the call takes more than 1 ms, it finishes in the
+// background, so that a busy connection does not delay the revocation of other connections. Calls may overtake each other, which
+// is safe because each call applies the latest permissions.
 func (h *clientConn) reauthorizeSoon(c *endpoint.Conn) {
 	done := make(chan struct{})
 	go func() {
@@ -41,17 +42,19 @@ func (h *clientConn) reauthorizeSoon(c *endpoint.Conn) {
 	}
 }
 
-// reauthorize closes a connection whose login has been revoked. Otherwise it updates the connection's permissions, and
-// detaches the links that they no longer allow.
+// reauthorize closes the connection if its login has been revoked. Otherwise reauthorize updates the connection's permissions,
+// and detaches the links that are no longer allowed.
 func (h *clientConn) reauthorize(c *endpoint.Conn) {
 	guard := h.server.cfg.Guard
 	var revoked error
 	h.mu.Lock()
 	before := h.permissions
 	if h.edge != nil {
-		h.permissions, before = guard.Router(h.edge.Name()), nil // the roles of its clients may have changed
+		// Always check an edge's links, because the roles of the edge's clients may have changed.
+		h.permissions, before = guard.Router(h.edge.Name()), nil
 	} else if h.bridge != nil {
-		h.permissions = guard.Router(h.server.cfg.Node) // an administrator has added its rule
+		// A bridge has the router's own permissions, because an administrator added the broker rule.
+		h.permissions = guard.Router(h.server.cfg.Node)
 	} else {
 		h.permissions, revoked = guard.User(naming.UserOf(c)), h.login.Revoked()
 	}
@@ -61,7 +64,7 @@ func (h *clientConn) reauthorize(c *endpoint.Conn) {
 	}
 	h.mu.Unlock()
 	if errors.Is(revoked, auth.ErrUnknownKey) && h.expiry != nil {
-		// Issuers retire keys routinely. Closing at once would make the running jobs run twice.
+		// Issuers retire keys routinely, so drain first. Closing immediately would make the jobs in progress run twice.
 		h.expiry.onKeyRetired()
 	} else if revoked != nil {
 		guard.Denied(h.actor(c), revoked)
@@ -87,8 +90,8 @@ func (h *clientConn) reauthorizeLink(l endpoint.Link) {
 	}
 }
 
-// permissionsOf returns the permissions that apply to a link. An edge names the user of each receiver, but its senders
-// carry the messages of all its users.
+// permissionsOf returns the permissions that apply to a link. An edge's receiver has the permissions of the user that the edge
+// names. An edge's sender carries the messages of all the edge's users, and so has the permissions of the edge as a whole.
 func (h *clientConn) permissionsOf(l endpoint.Link) *auth.Permissions {
 	if _, receives := l.(*endpoint.Sender); receives && h.edge != nil {
 		owner, _ := l.Remote().Properties[wire.PropEdgeOwner].(string)

@@ -8,17 +8,18 @@ import (
 	"github.com/posthouse/posthouse/router/common/store"
 )
 
-// How long after its start a router lets connections wait for the cluster's policy. Afterwards it serves them with the
-// policy that it has, because direct traffic must flow without a quorum (G9).
+// How long a starting router lets connections wait for the cluster's policy, depending on whether the router has a persisted
+// policy or only a configured policy. After the wait, the router serves connections with the policy that it has, because direct
+// traffic must flow without a quorum (G9).
 const (
-	persistedPolicyWait  = 2 * time.Second // the policy is wrong only if it has changed while the node was down
+	persistedPolicyWait  = 2 * time.Second // A persisted policy is wrong only if the policy changed while the node was down.
 	configuredPolicyWait = 10 * time.Second
 )
 
-// policyGate keeps new connections waiting while a starting router has not heard from its cluster. It would otherwise
-// take queues for topics, apply no caps, and not know the users.
+// policyGate keeps new connections waiting until a starting router has heard from its cluster. Otherwise the router would treat
+// queues as topics, apply no caps, and not know the users.
 //
-// Whole connections wait, and not single links, so that a client's attaches and first messages keep their order.
+// Whole connections wait, rather than single links, so that a client's attaches and first messages stay in order.
 type policyGate struct {
 	opened chan struct{}
 	open   func() // closes opened; may be called repeatedly
@@ -33,7 +34,7 @@ func newPolicyGate() *policyGate {
 	return g
 }
 
-// run opens the gate when the wait for the policy has lasted too long. It returns when the gate is open or ctx is done.
+// run opens the gate when the wait for the policy times out. It returns when the gate is open or ctx is done.
 func (g *policyGate) run(ctx context.Context, origin store.PolicyOrigin, timeScale int) {
 	wait := configuredPolicyWait
 	if origin == store.PolicyPersisted {
@@ -47,7 +48,8 @@ func (g *policyGate) run(ctx context.Context, origin store.PolicyOrigin, timeSca
 	}
 }
 
-// update takes the origin of the store's policy, and reports whether that is the first one from the cluster.
+// update opens the gate if origin shows that the store's policy came from the cluster. It reports whether this is the first such
+// policy.
 func (g *policyGate) update(origin store.PolicyOrigin) (first bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()

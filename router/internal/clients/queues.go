@@ -8,14 +8,14 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/table"
 )
 
-// Receivers of a queue. The store holds a queue's messages, and its receivers at all nodes compete for them. They are
-// therefore served by the store like durable subscribers, and get no direct copies. When a policy turns a topic into a
-// queue or the reverse, the existing receivers are detached, so that their clients attach again as the right kind.
+// Receivers of a queue. The store holds a queue's messages, and the receivers at all nodes compete for them. The store therefore
+// serves these receivers like durable subscribers, and they get no direct copies. When a policy turns a topic into a queue or the
+// reverse, the existing receivers are detached, so that the clients attach again as the right kind of receiver.
 
-// attachQueue joins a receiver to the queue at its address, or lets it browse the queue if its distribution-mode is copy.
-// direct is the topic receiver that the link has been until now, or nil for a new link.
+// attachQueue attaches a receiver to the queue at its address, as a browser if the distribution-mode is copy and otherwise as a
+// consumer. direct is the topic consumer that has served the link so far, or nil for a new link.
 func (h *clientConn) attachQueue(l *endpoint.Sender, remote *amqp.Attach, direct *consumer) *amqp.Error {
-	// An edge treats an anycast address like a queue, but it stores nothing that could be browsed or selected.
+	// An edge treats an anycast address like a queue, but such an address stores nothing that could be browsed or selected.
 	if h.server.uplink != nil && h.server.uplink.IsAnycast(remote.Source.Address) {
 		if err := checkCompeting(remote.Source); err != nil {
 			return err
@@ -23,7 +23,7 @@ func (h *clientConn) attachQueue(l *endpoint.Sender, remote *amqp.Attach, direct
 	}
 	browse := remote.Source.DistributionMode == amqp.DistributionCopy
 	for _, f := range remote.Source.Filter {
-		// Without its filter, a consumer would take messages that are meant for others.
+		// If the filter were ignored, the consumer would take messages that are meant for other consumers.
 		if !browse && !f.Is(amqp.FilterSelectorCode, amqp.FilterSelectorName) && !f.Is(amqp.FilterNoLocalCode, amqp.FilterNoLocalName) {
 			return amqp.Errorf(amqp.ErrCondNotImplemented, "queue %q does not support the filter %q; use a selector", remote.Source.Address, f.Name)
 		}
@@ -34,7 +34,7 @@ func (h *clientConn) attachQueue(l *endpoint.Sender, remote *amqp.Attach, direct
 	}
 	d := h.newDurable(l, remote)
 	if d.request.Browse = browse; browse {
-		d.presettle = remote.SndSettleMode != amqp.SenderUnsettled // outcomes have no effect
+		d.presettle = remote.SndSettleMode != amqp.SenderUnsettled // a browser's outcomes have no effect
 	} else {
 		source.DistributionMode = amqp.DistributionMove
 	}
@@ -56,7 +56,7 @@ func (h *clientConn) attachQueue(l *endpoint.Sender, remote *amqp.Attach, direct
 	return nil
 }
 
-// joinBoundQueue moves a receiver to the bound queue that has replaced its own. The client notices nothing.
+// joinBoundQueue moves a receiver to the bound queue that has replaced the receiver's queue. The client's link stays attached.
 func (d *durableLink) joinBoundQueue() {
 	d.mu.Lock()
 	d.sub = nil
@@ -74,8 +74,8 @@ func (d *durableLink) detachUnlessQueue() {
 	}
 }
 
-// detachStaleLinks detaches the receivers whose address has changed between topic, queue and waypoint. isFirst says
-// that the policy is the first from the cluster.
+// detachStaleLinks detaches the receivers whose address has changed between topic, queue and waypoint address. isFirst is true if
+// the policy is the first that the router has received from the cluster.
 func (srv *Server) detachStaleLinks(isFirst bool) {
 	for _, d := range srv.queueLinks.List() {
 		d.detachUnlessQueue()
@@ -85,7 +85,8 @@ func (srv *Server) detachStaleLinks(isFirst bool) {
 		switch {
 		case srv.store.Distribution(a.Name) != store.Queue:
 		case isFirst:
-			// The address may have been a queue all along, and only this router did not know.
+			// The address may have been a queue all along without this router knowing, so move the receivers instead of detaching
+			// them.
 			srv.QueueCreated(a.Name)
 		default:
 			srv.detachDirectReceivers(a)
@@ -93,7 +94,8 @@ func (srv *Server) detachStaleLinks(isFirst bool) {
 	}
 }
 
-// detachDirectReceivers detaches the non-durable receivers of an address that has become a queue. An edge detaches its own.
+// detachDirectReceivers detaches the non-durable receivers of an address that has become a queue. Edges are notified, and detach
+// their own receivers.
 func (srv *Server) detachDirectReceivers(a *table.Address) {
 	targets := a.Targets()
 	for _, edge := range targets.Edges {
@@ -104,8 +106,8 @@ func (srv *Server) detachDirectReceivers(a *table.Address) {
 	}
 }
 
-// QueueCreated moves the receivers that were attached to address as a topic over to its new queue. They attached
-// while it was being created, or at a router that its creator could not reach.
+// QueueCreated moves the topic receivers of address to the queue that has been created there. Such receivers attached while the
+// queue was being created, or at a router that the queue's creator could not reach.
 func (srv *Server) QueueCreated(address string) {
 	a := srv.fwd.Table.Find(address)
 	if a == nil {
@@ -124,8 +126,8 @@ func (srv *Server) QueueCreated(address string) {
 	}
 }
 
-// joinQueue turns a topic receiver into a receiver of the queue at the same address. If the link could not
-// have attached to a queue, it is ended with the reason. joinQueue runs on the connection's reader goroutine.
+// joinQueue turns a topic receiver into a receiver of the queue at the same address. A link that could not have attached to a
+// queue is detached with the reason. joinQueue runs on the connection's reader goroutine.
 func (h *clientConn) joinQueue(c *consumer) {
 	l := c.Link
 	c.close()
@@ -136,7 +138,7 @@ func (h *clientConn) joinQueue(c *consumer) {
 		err = publisher.ErrNotTopic(req.address)
 	case l.Pending():
 		err = h.attachQueue(l, req.Attach, nil)
-	case hasNoLocal(req.Source): // the attach response has promised it
+	case hasNoLocal(req.Source): // The attach response has promised no-local, which a queue does not honor.
 		err = publisher.ErrNotTopic(req.address)
 	default:
 		err = h.attachQueue(l, req.Attach, c)

@@ -8,28 +8,30 @@ import (
 	"github.com/posthouse/posthouse/router/internal/syncutil"
 )
 
-// quorumAddress is the source of links that stay attached only while the router can reach a quorum and is not draining.
-// The lists of addresses and links leave it out, because client libraries attach to it without the application's knowledge.
+// quorumAddress is the source of links that stay attached only while the router can reach a quorum and is not draining. The
+// listings of addresses and links omit this address, because client libraries attach to it without the application's knowledge.
 const quorumAddress = "$quorum"
 
-// quorumGrace is how long a router may be without a quorum before it ends those links. An election takes less.
+// quorumGrace is how long a router may be without a quorum before it ends the links to quorumAddress. An election takes less
+// time.
 const quorumGrace = 3 * time.Second
 
-// quorumWatch tells clients that their router has lost its quorum, so that they can look for one that has it. Without it,
-// a consumer cannot distinguish a partitioned router from an empty queue.
+// quorumWatch notifies clients that the router has lost its quorum, by ending their links to quorumAddress, so that the clients
+// can look for a router that has a quorum. Without this signal, a consumer cannot distinguish a partitioned router from an empty
+// queue.
 //
-// The links carry no messages. Closing the connection instead would interrupt direct traffic, which needs no quorum,
-// even when no router is better.
+// The links carry no messages. Closing the connection instead would interrupt direct traffic, which needs no quorum, even when no
+// other router has a quorum.
 //
-// A drain ends the links too. A node cannot take back the jobs that a client has prefetched, but a client that knows of
-// the drain can release those that it has not started.
+// A drain ends the links too. A node cannot take back the jobs that a client has prefetched, but a client that knows of the drain
+// can release the jobs that it has not started.
 type quorumWatch struct {
 	node           string
 	partitionedFor func() time.Duration
 	links          syncutil.Set[*endpoint.Sender]
 }
 
-// attach accepts a receiver on quorumAddress, or returns the reason to refuse it. work is that of l's connection.
+// attach accepts a receiver on quorumAddress, or returns the reason for a refusal. work belongs to l's connection.
 func (w *quorumWatch) attach(l *endpoint.Sender, work *connWork) *amqp.Error {
 	if work.isDraining() {
 		return w.errDraining()

@@ -13,10 +13,10 @@ const (
 	annotationRoutingKey amqp.Symbol = "x-routing-key"
 )
 
-// addRouting adds RabbitMQ's annotations for the exchange and the routing key to a result of content.StoredHead. queue is the address
-// of the consumer's queue. A message whose annotations cannot be edited is returned unchanged.
+// addRouting adds RabbitMQ's annotations for the exchange and the routing key to the head and tail that content.StoredHead
+// returned. queue is the address of the consumer's queue. A message whose annotations cannot be edited is returned unchanged.
 //
-// It works on the encoded message, because an edge router has nothing else.
+// addRouting works on the encoded message, because that is all that an edge router has.
 func addRouting(head, tail []byte, queue string) (newHead, newTail []byte) {
 	var s amqp.Sections
 	var err error
@@ -36,7 +36,7 @@ func addRouting(head, tail []byte, queue string) (newHead, newTail []byte) {
 	exchange, key, isFromExchange := model.ParseExchangeAddress(string(addressText))
 	if !isFromExchange {
 		if earlierKey, _ := s.MessageAnnotation(annotationRoutingKey); earlierKey != nil {
-			// A broker rule has probably imported the message from RabbitMQ, and the consumer needs the key that it had there.
+			// A broker rule has probably imported the message from RabbitMQ, and the consumer needs the original routing key.
 			return head, tail
 		}
 		key = model.QueueName(queue) // as with RabbitMQ's default exchange, whose name is empty

@@ -13,13 +13,13 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// ServeClient serves a client's connection until it ends. scheme is that of its listener, such as SchemeAMQP.
+// ServeClient serves a client's connection until the connection ends. scheme is the listener's URL scheme, such as SchemeAMQP.
 func (srv *Server) ServeClient(ctx context.Context, nc net.Conn, scheme string) {
 	h := srv.newClientConn()
 	connCtx, done, refusal := srv.drainer.add(ctx, &h.work)
 	if refusal == nil {
 		defer done()
-		srv.policyGate.wait(connCtx) // first, because the SASL mechanisms depend on whether there are users
+		srv.policyGate.wait(connCtx) // Wait before the handshake, because the SASL mechanisms depend on whether there are users.
 	}
 	login := srv.cfg.Guard.LoginContext(srv.cfg.LoginContext(ctx, nc), auth.ViaAMQP, nc.RemoteAddr().String())
 	cfg := srv.EndpointConfig()
@@ -67,7 +67,8 @@ func (srv *Server) EndpointConfig() endpoint.Config {
 	}
 }
 
-// clientWindow bounds the bytes that a client may still send after its session is throttled, apart from a loan.
+// clientWindow bounds the bytes that a client may still send after its session is throttled, apart from the window that a busy
+// session has borrowed (see endpoint.Config.WidenWindow).
 const clientWindow = 1 << 20
 
 // maxClientWindowFrames is just enough for a message of 256 MiB in frames of 64 KiB, which are the default maximums.

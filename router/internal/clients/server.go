@@ -38,7 +38,8 @@ type Config struct {
 	PlainWithoutTLS bool
 	CertificateUser func(chains [][]*x509.Certificate) (string, error)
 	LoginContext    func(ctx context.Context, nc net.Conn) context.Context
-	Admit           func(nc net.Conn) bool // called when a client has completed its handshake; false refuses it
+	// Admit is called when a client has completed its handshake. If Admit returns false, the client is refused.
+	Admit func(nc net.Conn) bool
 
 	RequireCertificate bool
 	RequirePassword    bool
@@ -63,11 +64,11 @@ type Config struct {
 	TimeScale          int
 
 	Logger     *slog.Logger
-	Registerer prometheus.Registerer // adds the router's prefix to names
+	Registerer prometheus.Registerer // adds the router's prefix to metric names
 }
 
-// Server holds the state that the client connections of one router share. Call SetStore and then Start before it serves any.
-// After that, its methods are safe for concurrent use unless they say otherwise.
+// Server holds the state that the client connections of one router share. Call SetStore and then Start before serving any
+// connection. After that, the methods are safe for concurrent use unless documented otherwise.
 type Server struct {
 	cfg     Config
 	store   store.Store
@@ -81,14 +82,14 @@ type Server struct {
 	management   *management.Service
 
 	ledger  *account.Ledger
-	parsing account.Slots // for selectors that are not charged yet
+	parsing account.Slots // limits the concurrent parsing of selectors that are not charged yet
 	ratesMu sync.Mutex    // keeps setRates from applying an older policy after a newer one
 
 	drainMu sync.Mutex // keeps SetDrained from undoing the setLeaving of a shutdown
 	drainer *drainer
 
 	policyGate  *policyGate
-	local       chan localConn // from Dial to ServeLocal
+	local       chan localConn // passes connections from Dial to ServeLocal
 	connections connectionList
 	queueLinks  syncutil.Set[*durableLink] // the receivers of queues
 
@@ -123,7 +124,7 @@ func (srv *Server) SetStore(s store.Store) {
 	srv.transactions.SetStore(s)
 }
 
-// Start begins the server's background work in wg, until ctx is done. The store must already report to PolicyChanged.
+// Start runs the server's background goroutines in wg until ctx is done. The store must already be set up to call PolicyChanged.
 func (srv *Server) Start(ctx context.Context, wg *sync.WaitGroup) {
 	origin := srv.store.PolicyOrigin()
 	srv.policyGate.update(origin)
@@ -131,7 +132,7 @@ func (srv *Server) Start(ctx context.Context, wg *sync.WaitGroup) {
 	wg.Go(func() { srv.staleDetector.run(ctx) })
 }
 
-// Tick drives the timeouts of an outage. It must be called every forward.TickInterval, from one goroutine.
+// Tick checks the timeouts of an outage. It must be called every forward.TickInterval, from one goroutine.
 func (srv *Server) Tick(now time.Time) {
 	srv.quorum.tick()
 	srv.outage.tick(now)

@@ -13,7 +13,7 @@ const (
 	SchemeSecureWebSocket = "amqpwss"
 )
 
-// propFailover is the open property that lists the other nodes. Qpid JMS replaces its own server list with it.
+// propFailover is the open property that lists the other nodes. Qpid JMS replaces its own server list with this list.
 const propFailover amqp.Symbol = "failover-server-list"
 
 // openProperties returns the properties of the open frame for a client that connected with the given scheme.

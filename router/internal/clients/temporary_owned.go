@@ -7,16 +7,16 @@ import (
 	"github.com/posthouse/posthouse/router/internal/naming"
 )
 
-// ownedTemporaries holds the exclusive temporary addresses of one connection, which JMS calls temporary queues and
-// topics. Only that connection may receive from them. Each ends when its creating link is closed, or with the
-// connection. Because it can outlive that link, it takes a slot of Config.MaxLinks of its own.
+// ownedTemporaries holds the exclusive temporary addresses of one connection, which JMS calls temporary queues and topics. Only
+// the owning connection may receive from such an address. The address is deleted when the link that created it is closed, or when
+// the connection ends. Because an address can outlive the creating link, each address takes a separate slot of Config.MaxLinks.
 //
-// It is owned by the connection's reader goroutine.
+// An ownedTemporaries is owned by the connection's reader goroutine.
 type ownedTemporaries struct {
 	server   *Server
 	payer    *account.Account
-	creators map[string]linkName      // by address
-	attached map[endpoint.Link]string // the addresses of the creating links that are attached
+	creators map[string]linkName      // the creating link of each address
+	attached map[endpoint.Link]string // the address of each creating link that is attached
 }
 
 // create creates the temporary address for a dynamic terminus, like temporary.Registry.Create.
@@ -55,8 +55,8 @@ func (o *ownedTemporaries) attach(l endpoint.Link, address string) *amqp.Error {
 	return nil
 }
 
-// detached deletes an address if the client has closed its creating link. As JMS requires, that fails while the
-// address has other receivers. The caller has already removed l from the address table.
+// detached deletes an address if the client has closed the link that created the address. As JMS requires, the deletion fails
+// while the address has other receivers. The caller has already removed l from the address table.
 func (o *ownedTemporaries) detached(l endpoint.Link, how endpoint.Detached) {
 	address, creator := o.attached[l]
 	delete(o.attached, l)
@@ -84,7 +84,7 @@ func (o *ownedTemporaries) delete(address string) {
 	o.server.fwd.Temporaries.Delete(address)
 }
 
-// charge returns the cost of an address, which keeps the name of its creating link.
+// charge returns the cost of an address, including the stored name of the creating link.
 func (o *ownedTemporaries) charge(creator linkName) linkCharge {
 	const overhead = 2 << 10
 	return linkCharge{payer: o.payer, memory: overhead + uint64(len(creator.name))}

@@ -20,7 +20,7 @@ func (srv *Server) Testing() TestingServer { return TestingServer{srv} }
 // Ledger returns the ledger that charges the clients.
 func (t TestingServer) Ledger() *account.Ledger { return t.srv.ledger }
 
-// Connections counts the connections that have opened and are not cleaned up: those of edges, and all others.
+// Connections counts the connections that have opened and have not been cleaned up, separately for edges and for all other peers.
 func (t TestingServer) Connections() (edges, others int) {
 	for _, x := range t.srv.connections.from(0) {
 		if x.client.edge != nil {

@@ -28,10 +28,12 @@ func (h *clientConn) attachCoordinator(l *endpoint.Receiver) *amqp.Error {
 	return nil
 }
 
-// PendingWork keeps a transaction from committing without work that has not arrived.
+// PendingWork implements endpoint.Handler. It keeps a transaction from committing while some of the transaction's work has not
+// arrived.
 func (h *clientConn) PendingWork(_ *endpoint.Conn, txnID []byte) { h.transactions.PendingWork(txnID) }
 
-// retire offers a subscriber's disposition to the transactions, and reports whether one has taken it.
+// retire offers a subscriber's disposition to the connection's transactions, and reports whether a transaction has taken the
+// disposition.
 func (h *clientConn) retire(s *endpoint.Sender, o *endpoint.Outcome) bool {
 	d := txn.Delivery{Link: s}
 	var stored *durableLink
@@ -48,7 +50,7 @@ func (h *clientConn) retire(s *endpoint.Sender, o *endpoint.Outcome) bool {
 	}
 	taken := h.transactions.Outcome(d, o)
 	if taken && stored != nil {
-		// If the link is lost now, the client was processing this message, and the later ones were only prefetched.
+		// If the link is lost at this point, the client was processing this message, and the later messages were only prefetched.
 		stored.abandoned.observe(d.Handle, amqp.Released{})
 	}
 	return taken

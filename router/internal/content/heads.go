@@ -7,7 +7,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// MaxHeadSize bounds the bytes of the header and annotations that a client may publish. They are encoded again for each
+// MaxHeadSize bounds the bytes of the header and annotations that a client may publish, because the head is re-encoded for each
 // delivery of a stored message, and copied for each neighboring router.
 const MaxHeadSize = 64 << 10
 
@@ -31,8 +31,8 @@ func (m *Message) ForClient() (head, tail []byte) {
 	return m.head, m.body()
 }
 
-// Redelivered returns the message with the header of a redelivery (G4): it is no longer first-acquired, and its delivery-count is
-// failures more than it was published with. first is the head from ForClient or ForWildcard. The new head is not charged. It is nil
+// Redelivered returns the message with the header of a redelivery (G4): first-acquirer is false, and failures is added to the
+// published delivery-count. first is the head from ForClient or ForWildcard. The new head is not charged (see Charge), and is nil
 // if nothing changes.
 func (m *Message) Redelivered(first []byte, failures uint32) (head, tail []byte) {
 	var s amqp.Sections
@@ -52,8 +52,8 @@ func (m *Message) Redelivered(first []byte, failures uint32) (head, tail []byte)
 	return head, m.body()
 }
 
-// WithGap returns the message with a gap annotation. first is the head from ForClient, ForWildcard or Redelivered. The new head is
-// not charged. It is nil if the message cannot be edited.
+// WithGap returns the message with a gap annotation. first is the head from ForClient, ForWildcard or Redelivered. The new head
+// is not charged (see Charge), and is nil if the message cannot be edited.
 func (m *Message) WithGap(first []byte, gap amqp.Map) (head, tail []byte) {
 	var s amqp.Sections
 	if !m.scanSentHead(&s, first) {
@@ -75,7 +75,7 @@ func (m *Message) scanSentHead(s *amqp.Sections, head []byte) bool {
 	return m.format == wire.FormatAMQP && (len(head) == 0 || s.Scan(head) == nil)
 }
 
-// AddAddress encodes the head for ForWildcard, unless it has done so before, and returns its size. The first call writes to m.
+// AddAddress encodes and caches the head for ForWildcard, and returns the head's size in bytes. Only the first call writes to m.
 func (m *Message) AddAddress(address string) (size int) {
 	if m.addressedHead != nil || m.format != wire.FormatAMQP {
 		return len(m.addressedHead)
@@ -94,8 +94,8 @@ func (m *Message) AddAddress(address string) (size int) {
 	return len(m.addressedHead)
 }
 
-// ForWildcard is like ForClient, with the address that AddAddress has added. A message in another format cannot be edited, and
-// has no address.
+// ForWildcard is like ForClient, but includes the address annotation from AddAddress. A message in another format cannot be
+// edited, so it has no address annotation.
 func (m *Message) ForWildcard() (head, tail []byte) {
 	if m.addressedHead == nil {
 		return m.ForClient()
@@ -103,7 +103,8 @@ func (m *Message) ForWildcard() (head, tail []byte) {
 	return m.addressedHead, m.body()
 }
 
-// ForStore returns the message in one piece, as the store gets it. It copies only a message that was changed or is wrapped.
+// ForStore returns the message for the store, in one piece. The bytes are copied only if the message was changed or must be
+// wrapped.
 func (m *Message) ForStore() []byte {
 	switch {
 	case m.format != wire.FormatAMQP:
@@ -111,15 +112,15 @@ func (m *Message) ForStore() []byte {
 	case m.head == nil:
 		return m.encoded
 	}
-	// The capacity limit keeps append from writing into the array of head, which the copies share.
+	// The capacity limit keeps append from writing into the array of m.head, which all copies of the message share.
 	return append(m.head[:len(m.head):len(m.head)], m.body()...)
 }
 
 // minStoreHead is the minimum size in bytes of the head that SplitForStore returns, unless the message is shorter.
 const minStoreHead = 64 << 10
 
-// SplitForStore returns a copy of the start of a large message as the store gets it, with every section before the body,
-// and the offset in Buffer at which the rest begins.
+// SplitForStore splits a large message for the store. head is a copy of the start of the message, with every section before the
+// body. from is the offset in Buffer at which the rest begins.
 func (m *Message) SplitForStore() (head []byte, from int) {
 	all := m.buffer.Bytes()
 	if m.format != wire.FormatAMQP {
@@ -128,11 +129,11 @@ func (m *Message) SplitForStore() (head []byte, from int) {
 		return append(wire.AppendWrapper(nil, m.format, 0), all[start:from]...), from // see wire.Unwrap
 	}
 	var s amqp.Sections
-	_, _ = s.ScanHead(all) // Scan has validated it
+	_, _ = s.ScanHead(all) // Scan has validated the head
 	for x := range amqp.SectionBody {
 		from = max(from, s.Span(x).End)
 	}
-	const descriptor = 16 // enough of the body to show where it begins
+	const descriptor = 16 // enough bytes to show where the body begins
 	from = min(max(from+descriptor, minStoreHead), len(all))
 	// If StripAnnotations has rewritten the header and annotations, m.head replaces those bytes of the buffer.
 	_, tail := m.ForClient()
@@ -140,7 +141,7 @@ func (m *Message) SplitForStore() (head []byte, from int) {
 	return append(m.head[:len(m.head):len(m.head)], all[skipped:from]...), from
 }
 
-// BundledMessageWithGap is WithGap for one message of a run.
+// BundledMessageWithGap is WithGap for one message of a bundle.
 func BundledMessageWithGap(message []byte, gap amqp.Map) (head, tail []byte) {
 	m := Message{encoded: message}
 	if m.Scan(new(amqp.Sections)) != nil {

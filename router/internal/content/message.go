@@ -1,16 +1,16 @@
-// Package content holds the bytes of a message, and encodes them for each kind of receiver without copying the body.
+// Package content holds the bytes of a message, and encodes the message for each kind of receiver without copying the body.
 //
-// A router may change only the head of a message, which is its header and annotations (3.2). So each receiver gets a head
-// of its own, followed by bytes that all receivers share:
+// A router may change only the head of a message, which is the header and the annotations (3.2). So each kind of receiver gets a
+// separate head, followed by a tail that all receivers share:
 //
 //	client               ForClient: the message as published, without delivery annotations and reserved annotations
-//	wildcard subscriber  ForWildcard: the same, with its address
+//	wildcard subscriber  ForWildcard: the same, plus the message's address
 //	another router       ForClient, after a wire.Label
 //	the store            ForStore, or SplitForStore if the message is large
 //	durable subscriber   StoredHead, from the store's copy
 //
-// A message in another format than wire.FormatAMQP cannot be edited. It is all body, and the store gets it
-// inside a standard message (see wire.AppendWrapper).
+// A message in a format other than wire.FormatAMQP cannot be edited. Such a message counts entirely as body, and is wrapped in a
+// standard message for the store (see wire.AppendWrapper).
 package content
 
 import (
@@ -21,15 +21,17 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Message is the bytes of one message, or the first part of a streamed one, and the heads that were encoded for it.
+// Message holds the bytes of one message, or the first part of a streamed message, and the heads that were encoded for the
+// message.
 //
-// It has no lock. The methods that say so write to it, and only one goroutine may call those. Others may use the remaining
-// methods meanwhile, on what was written before they got the message. Returned bytes are shared, and must not be changed.
+// Message has no lock. Only one goroutine may call the methods that are documented to write to m. Other goroutines may call the
+// remaining methods concurrently, but may read only what was written before they received the Message. Returned bytes are shared,
+// and must not be modified.
 type Message struct {
 	buffer   *endpoint.Message
 	format   uint32
 	priority uint8 // see Priority
-	trusted  bool  // it comes from a trusted router, which has removed the annotations that a client may not set
+	trusted  bool  // The message comes from a trusted router, which has removed the annotations that a client may not set.
 
 	site *string // see MarkForwarded; nil for other messages
 
@@ -45,8 +47,9 @@ func New(buffer *endpoint.Message, format uint32) Message {
 	return Message{buffer: buffer, format: format, priority: amqp.DefaultPriority, encoded: buffer.Bytes()}
 }
 
-// RemoveLabel decodes the label of a copy from another router into label, and leaves the message that follows it. It must be
-// called before Scan. Only a trusted router may name the site that a message comes from. It writes to m.
+// RemoveLabel decodes the label that precedes a copy from another router into label, and removes the label from m. trusted says
+// whether that router is trusted. Only a trusted router may name the site that a message comes from. RemoveLabel writes to m, and
+// must be called before Scan.
 func (m *Message) RemoveLabel(label *wire.Label, trusted bool) (err error) {
 	m.encoded, err = label.Decode(m.encoded)
 	m.format = label.Format
@@ -54,7 +57,7 @@ func (m *Message) RemoveLabel(label *wire.Label, trusted bool) (err error) {
 	return err
 }
 
-// Share returns a message with the same bytes, and a reference of its own to the buffer.
+// Share returns a Message with the same bytes, which holds a new reference to the buffer.
 func (m *Message) Share() Message {
 	return Message{
 		buffer: m.buffer.Retain(), format: m.format, trusted: m.trusted, site: m.site,
@@ -62,14 +65,14 @@ func (m *Message) Share() Message {
 	}
 }
 
-// CopyPart returns one message of a run, in a buffer of its own that is charged like the run's. Scan must be called next.
+// CopyPart copies one message of a bundle into a new buffer, which is charged like the bundle's buffer. Scan must be called next.
 func (m *Message) CopyPart(message []byte) Message {
 	part := New(m.buffer.CopyPart(message), m.format)
 	part.trusted = m.trusted
 	return part
 }
 
-// Clear drops everything that refers to the bytes, and returns the buffer, which the caller must release. It writes to m.
+// Clear drops all references to the bytes, and returns the buffer, which the caller must release. Clear writes to m.
 func (m *Message) Clear() *endpoint.Message {
 	buffer := m.buffer
 	m.buffer = nil
@@ -89,13 +92,13 @@ func (m *Message) Format() uint32 { return m.format }
 // Priority returns the priority that Scan has found in the header (3.2.1).
 func (m *Message) Priority() uint8 { return m.priority }
 
-// Encoded returns the message as its sender wrote it.
+// Encoded returns the message as the sender encoded it.
 func (m *Message) Encoded() []byte { return m.encoded }
 
 func (m *Message) body() []byte { return m.encoded[m.bodyAt:] }
 
-// Scan validates the sections before the body into s, which it leaves empty for a message in another format.
-// StripAnnotations must be called next. It writes to m.
+// Scan validates the sections before the body, and scans them into s. For a message in another format, s stays empty. Scan writes
+// to m. StripAnnotations must be called next.
 func (m *Message) Scan(s *amqp.Sections) error {
 	if m.format != wire.FormatAMQP {
 		m.KeepUnchanged()
@@ -110,11 +113,12 @@ func (m *Message) Scan(s *amqp.Sections) error {
 	return nil
 }
 
-// MarkForwarded says that another cluster forwards the message. It keeps its wire.AnnotationVia, and gets login as its
-// wire.AnnotationSite unless that is empty. It must be called before StripAnnotations. It writes to m.
+// MarkForwarded records that the message was forwarded from another cluster. The message keeps wire.AnnotationVia, and
+// wire.AnnotationSite is set to login unless login is empty. MarkForwarded writes to m, and must be called before
+// StripAnnotations.
 func (m *Message) MarkForwarded(login string) { m.site = &login }
 
-// reservedChanges returns the changes that leave only those reserved annotations that a receiver can trust.
+// reservedChanges returns the changes that remove every reserved annotation that a receiver could not trust.
 func (m *Message) reservedChanges(s *amqp.Sections) []amqp.Change {
 	changes := wire.RemoveReserved(s)
 	switch {
@@ -132,16 +136,16 @@ func without(changes []amqp.Change, key amqp.Symbol) []amqp.Change {
 	return slices.DeleteFunc(changes, func(c amqp.Change) bool { return c.Key == key })
 }
 
-// StripAnnotations removes the annotations that must not be passed on. s is the result of Scan. It fails if a reserved
-// annotation appears twice. It writes to m.
+// StripAnnotations removes the annotations that must not be passed on. s is the result of Scan. StripAnnotations writes to m, and
+// fails if a reserved annotation appears twice.
 func (m *Message) StripAnnotations(s *amqp.Sections) error {
 	if m.format != wire.FormatAMQP {
 		return nil
 	}
-	// Delivery annotations are for the next node only (3.2.2), which is this one.
+	// Delivery annotations are only for the next AMQP node (3.2.2), which is this router.
 	edit := amqp.Edit{DropDeliveryAnnotations: true, MessageAnnotations: m.reservedChanges(s)}
 	if !s.Has(amqp.SectionDeliveryAnnotations) && len(edit.MessageAnnotations) == 0 {
-		// There is nothing to remove, so the message goes out as it came in.
+		// There is nothing to remove, so the message is sent unchanged.
 		return nil
 	}
 	head, err := edit.AppendHead([]byte{}, s)
@@ -152,11 +156,12 @@ func (m *Message) StripAnnotations(s *amqp.Sections) error {
 	return err
 }
 
-// KeepUnchanged replaces Scan for a message that gets no new head. All of it counts as the body. It writes to m.
+// KeepUnchanged is called instead of Scan for a message that gets no new head. The whole message counts as the body.
+// KeepUnchanged writes to m.
 func (m *Message) KeepUnchanged() { m.bodyAt = 0 }
 
-// Unwrap replaces a wrapper from an edge by the message inside it, and leaves any other message alone. s is the
-// result of Scan, and streamed is as in wire.Unwrap. It writes to m.
+// Unwrap replaces a wrapper from an edge with the wrapped message, and leaves any other message unchanged. s is the result of
+// Scan, and streamed is as in wire.Unwrap. Unwrap writes to m.
 func (m *Message) Unwrap(s *amqp.Sections, streamed bool) error {
 	format, inner, wrapped, err := wire.Unwrap(s, streamed)
 	if wrapped {
@@ -171,7 +176,7 @@ func (m *Message) Unwrap(s *amqp.Sections, streamed bool) error {
 // Sections scans the sections before the body, which are empty for a message in another format.
 func (m *Message) Sections() (s amqp.Sections) {
 	if m.format == wire.FormatAMQP {
-		_, _ = s.ScanHead(m.encoded) // Scan has validated it
+		_, _ = s.ScanHead(m.encoded) // Scan has validated the head
 	}
 	return s
 }
@@ -188,8 +193,8 @@ func (m *Message) Size() int {
 // Footprint returns the bytes of memory that the result of Share keeps in use.
 func (m *Message) Footprint() int { return len(m.head) + cap(m.buffer.Bytes()) }
 
-// Charge charges an encoded head to the buffer's budget until the buffer is freed, unless the head is small. The methods
-// that return or cache a head do that themselves, except SplitForStore, Redelivered and WithGap.
+// Charge charges an encoded head to the buffer's budget until the buffer is freed, unless the head is small. The methods that
+// return or cache a head call Charge themselves, except for SplitForStore, Redelivered and WithGap.
 func (m *Message) Charge(head []byte) {
 	const small = 256
 	if cap(head) > small {
@@ -197,8 +202,8 @@ func (m *Message) Charge(head []byte) {
 	}
 }
 
-// ScanHead scans and fully validates the sections before the bare message, because routers and waypoints must later be
-// able to read and edit them. amqp.CheckMessage validates the bare message where it enters the network.
+// ScanHead scans and fully validates the sections before the bare message, because routers and waypoints must later be able to
+// read and edit these sections. amqp.CheckMessage validates the bare message on entry to the network.
 func ScanHead(s *amqp.Sections, payload []byte) error {
 	_, err := scanHead(s, payload)
 	return err
@@ -220,7 +225,7 @@ func scanHead(s *amqp.Sections, payload []byte) (amqp.Header, error) {
 		if !s.Has(x) {
 			continue
 		}
-		// Iterating over the entries is what validates them.
+		// The iterator validates each entry.
 		entries := s.Map(x)
 		for entries.Next() {
 		}

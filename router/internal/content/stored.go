@@ -14,17 +14,20 @@ import (
 // annotationGap is the message annotation that reports the messages dropped before a delivery.
 const annotationGap amqp.Symbol = "x-opt-posthouse-gap"
 
-// StoredHead prepares a stored message for delivery: the client gets head followed by tail, in the given message
-// format. head is appended to b. It is the message's header and annotations, updated with the delivery-count,
-// first-acquirer (3.2.1), the remaining TTL, the annotations from earlier modified outcomes, the message's sequence, time and
-// address, and the gap. A message in another format cannot be edited, and is all tail.
+// StoredHead prepares a stored message for delivery. The client gets head followed by tail, in the returned message format. head
+// is appended to b, and consists of the message's header and annotations with these updates:
+//   - delivery-count, first-acquirer (3.2.1) and the remaining TTL
+//   - the annotations from earlier modified outcomes
+//   - the message's sequence number, time and address, and the gap report
+//
+// A message in another format cannot be edited, and is returned entirely in tail.
 func StoredHead(b []byte, m *store.Delivery) (head, tail []byte, format uint32, err error) {
 	if m.Encoded && m.Stale && m.Format == wire.FormatAMQP {
-		// The interior router has made all other edits.
+		// The interior router has made all other edits, so only mark the message as a redelivery.
 		return StoredHead(b, &store.Delivery{Payload: m.Payload, Tail: m.Tail, Stale: true})
 	}
 	if m.Encoded {
-		// The payload is ready to send, as at an edge, whose interior router has made the edits.
+		// The payload is ready to send. This happens at an edge, whose interior router has made the edits.
 		return b, m.Payload, m.Format, nil
 	}
 	var s amqp.Sections
@@ -41,13 +44,13 @@ func StoredHead(b []byte, m *store.Delivery) (head, tail []byte, format uint32, 
 	}
 	h.DeliveryCount += min(m.DeliveryCount, math.MaxUint32-h.DeliveryCount)
 	h.FirstAcquirer = !m.Redelivered
-	if m.Stale && m.Stamp == nil { // the other side of a forwarding rule discards a duplicate by its stamp
+	if m.Stale && m.Stamp == nil { // the target of a forwarding rule detects duplicates by the stamp instead
 		h.DeliveryCount += min(1, math.MaxUint32-h.DeliveryCount)
 		h.FirstAcquirer = false
 	}
 	if h.TTL.Value > 0 && !m.StoredAt.IsZero() {
 		held := max(time.Since(m.StoredAt).Milliseconds(), 0)
-		h.TTL.Value = uint32(max(int64(h.TTL.Value)-held, 1)) // the store handed it out before it expired
+		h.TTL.Value = uint32(max(int64(h.TTL.Value)-held, 1)) // the store dispatched the message before it expired
 	}
 	var changes [3]amqp.Change // these buffers are large enough for an ordinary delivery
 	var sequence, storedAt [9]byte
@@ -86,7 +89,7 @@ func modifiedAnnotations(outcome []byte) (changes []amqp.Change) {
 	state, _, err := amqp.DecodeState(outcome)
 	m, ok := state.(amqp.Modified)
 	if err != nil || !ok {
-		return nil // unreachable: a router encoded it
+		return nil // unreachable: a router encoded the outcome
 	}
 	for _, key := range slices.Sorted(maps.Keys(m.MessageAnnotations)) {
 		changes = append(changes, amqp.Set(key, m.MessageAnnotations[key]))

@@ -12,31 +12,34 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// partitionState tracks how long the edge has had no interior router, and what interior routers have said about
-// addresses.
-//
-// For disconnectTimeout after losing its connection, the edge expects another one and lets publishes wait. After that
-// it is disconnected: topics work among its own clients unless their policy says otherwise, while publishes to durable
-// addresses keep waiting, and are rejected after requestTimeout.
+// partitionState tracks how long the edge has had no interior router, and the address statuses that interior routers have
+// reported. An outage has three phases:
+//  1. For disconnectTimeout (3 s) after losing the connection, the edge expects to reconnect, and publishes wait for their
+//     outcomes. On an ordinary topic, local clients still get their copies.
+//  2. The edge then counts as disconnected. Topics work among the edge's own clients unless the policy forbids that, and
+//     publishes to durable addresses keep waiting.
+//  3. After requestTimeout (30 s), Admit rejects publishes to durable addresses. Package publisher keeps a message with
+//     store.WaitForRecovery waiting nonetheless.
 type partitionState struct {
 	timeout      time.Duration // disconnectTimeout, except in tests; set before Run
-	disconnected atomic.Bool   // no connection for timeout
-	expired      atomic.Bool   // no connection for requestTimeout
+	disconnected atomic.Bool   // there has been no connection for timeout
+	expired      atomic.Bool   // there has been no connection for requestTimeout
 	statuses     sync.Map      // address -> addressState, for addresses with a publisher
 
 	mu    sync.Mutex
-	since time.Time // when the connection was lost; zero while there is one
-	// directAddresses has the addresses that were direct then. It is a copy, because statuses do not outlast an outage.
+	since time.Time // when the connection was lost; zero while connected
+	// directAddresses has the addresses that were direct when the connection was lost. The map is a copy, because the entries of
+	// statuses do not outlast an outage.
 	directAddresses map[string]bool
 }
 
-// addressState is an interior router's admission for an address.
+// addressState is the status of an address: how an interior router would admit a publish to the address.
 type addressState struct {
-	conn    uint64 // the uplinkConn.number for which it holds; 0 if it must be requested again
+	conn    uint64 // the uplinkConn.number for which the status is valid; 0 if it must be requested again
 	durable bool
-	direct  bool // the last answer was "not durable"; a refusal says neither
+	direct  bool // the last status was "not durable"; a refusal does not set direct
 	refusal *amqp.Error
-	queueAt time.Time // when the answer was "a queue"; otherwise zero
+	queueAt time.Time // when the status said that the address is a queue; otherwise zero
 }
 
 func (ps *partitionState) status(address string) addressState {
@@ -45,10 +48,11 @@ func (ps *partitionState) status(address string) addressState {
 	return h
 }
 
-// disconnectTimeout is how long the edge waits for an interior router before it serves its clients alone.
+// disconnectTimeout is how long the edge waits for an interior router before it counts as disconnected, and serves clients
+// locally.
 const disconnectTimeout = 3 * time.Second
 
-// setStatus records the status of an address received on connection conn, and reports whether it is the first there.
+// setStatus records the status of an address, and reports whether this is the address's first status on connection conn.
 func (ps *partitionState) setStatus(address string, up wire.AddressStatus, conn uint64) bool {
 	first := ps.status(address).conn != conn
 	refusal := wire.DecodeRefusal(up.Refusal)
@@ -65,7 +69,7 @@ func (ps *partitionState) setRefused(address string, err *amqp.Error, conn uint6
 	ps.statuses.Store(address, addressState{conn: conn, durable: ps.status(address).durable, refusal: err})
 }
 
-// invalidate makes the next publish to an address request its status before local clients get a copy.
+// invalidate makes the next publish to an address request the status again before local clients get a copy.
 func (ps *partitionState) invalidate(address string) {
 	if h := ps.status(address); h.conn != 0 {
 		ps.statuses.Store(address, addressState{durable: h.durable, direct: h.direct})
@@ -109,26 +113,25 @@ var errIsolated = &amqp.Error{Condition: amqp.ErrCondResourceLimitExceeded,
 	Description: "this edge is disconnected from the network, and the address's policy forbids local-only delivery (isolated: refuse)",
 	Info:        map[amqp.Symbol]any{"reason": "isolated", "retry-after-ms": uint32(1000)}}
 
-// Admit implements store.Store. While the edge is connected, every publish is passed to the interior router, which
-// knows who needs it. Local clients get their copies at once, and a rejected message must reach no one. So before the
-// first local copy for an address, the edge asks whether the interior router would reject it.
+// Admit implements store.Store. While the edge is connected, every publish is passed to the interior router, which knows the
+// subscribers. Local clients get their copies immediately, but a rejected message must not reach any client. So before the first
+// local copy for an address, the edge asks whether the interior router would reject publishes to that address.
 //
-// While the edge is disconnected, a publish to an address that may be durable waits and is then rejected. Any other
+// While the edge is disconnected, a publish to an address that may be durable waits and is then rejected. Any other publish
 // follows the address's policy (isolated) and the partition rules of package forward.
 func (u *Uplink) Admit(address string) store.Admission {
-	// In this function, store.Durable means only that the message is passed to Publish. It need not be stored.
+	// In this function, store.Durable means only that the message is passed to Publish, not that the message is stored.
 	h := u.partition.status(address)
 	if a := u.conn.Load(); a != nil && !a.quiescing.Load() {
 		switch {
 		case h.conn != a.number && u.hasLocalReceivers(address):
-			// This interior router has not said yet whether it accepts the address, and local copies cannot be taken
-			// back.
+			// This interior router has not yet sent the address's status, and local copies cannot be recalled.
 			u.RequestStatus(address)
 			return store.Admission{Kind: store.Wait, Err: errInteriorPartitioned, Timeout: requestTimeout}
 		case h.conn == a.number && h.refusal != nil:
 			return store.Admission{Kind: store.Reject, Err: h.refusal}
 		case u.hasJoiningReceivers(address, h):
-			// They would get a copy, and some consumer would get the stored message too.
+			// The joining receivers would get a local copy, and a consumer of the queue would also get the stored message.
 			return store.Admission{Kind: store.Wait}
 		case a.partitionedAt.Load() > 0 && (h.durable || u.state.Durable(address)):
 			// The interior router will probably reject the message for lack of a quorum, so local clients get no copy
@@ -138,8 +141,8 @@ func (u *Uplink) Admit(address string) store.Admission {
 		// No rejection is known. Either the status is current, or no local client gets a copy.
 		return store.Admission{Kind: store.Durable}
 	}
-	// The edge has no connection, or is about to switch to another one. It counts as disconnected only after
-	// disconnectTimeout without a connection.
+	// The edge has no connection, or is about to switch connections. The edge counts as disconnected only after disconnectTimeout
+	// without a connection.
 	disconnected := u.partition.disconnected.Load()
 	rejects := u.rejectsIsolated(address)
 	switch needsInterior := u.NeedsInterior(address); {
@@ -157,8 +160,8 @@ func (u *Uplink) Admit(address string) store.Admission {
 		// The message may still be rejected, so local clients must not get a copy.
 		return store.Admission{Kind: store.Wait, Err: errDisconnected, Timeout: requestTimeout}
 	case !disconnected && (u.hasLocalReceivers(address) || naming.TemporaryOwner(address) != ""):
-		// The edge expects a connection soon. Local clients get their copies now, and Publish queues the message for
-		// the next interior router.
+		// The edge expects to reconnect soon. Local clients get copies now, and Publish queues the message for the next interior
+		// router.
 		return store.Admission{Kind: store.Durable, Reconnecting: naming.TemporaryOwner(address) == ""}
 	case !disconnected:
 		// No local client needs a copy. The publish waits for a connection, or until the edge counts as disconnected.
@@ -167,13 +170,13 @@ func (u *Uplink) Admit(address string) store.Admission {
 		// A temporary address has no durable subscription, so there is no loss to count.
 		return store.Admission{Kind: store.Direct}
 	}
-	// The address may have a durable subscription that the edge does not know. The publish is counted if a local client
-	// gets it. Otherwise it waits as in any outage, or is rejected if it cannot wait.
+	// The address may have a durable subscription that the edge does not know of. If a local client gets the message, the publish
+	// is counted with CountPartitioned. Otherwise the publish waits as in any outage, or is rejected if it cannot wait.
 	return store.Admission{Kind: store.Direct, Partitioned: true, Err: errDisconnected}
 }
 
-// AdmitQueue passes the message to the interior router, which creates the queue or refuses. The edge's own clients get
-// no copies, so nothing needs to be asked first. Without an interior router the message waits and is then refused.
+// AdmitQueue passes the message to the interior router, which creates the queue or refuses the message. Local clients get no
+// copies, so no status is needed first. Without an interior router, the message waits and is then rejected.
 func (u *Uplink) AdmitQueue(r store.QueueRequest) store.Admission {
 	switch a := u.conn.Load(); {
 	case a != nil && !a.quiescing.Load():
@@ -193,10 +196,10 @@ func (u *Uplink) AdmitQueue(r store.QueueRequest) store.Admission {
 // partitionedTimeout is how long a publish to a durable address waits for the interior router to regain its lease.
 const partitionedTimeout = 10 * time.Second
 
-// NeedsInterior reports whether the edge's own clients cannot stand in for the network: the address is or may be
-// durable, or its consumers compete at the interior router.
+// NeedsInterior reports whether delivery to local clients alone is insufficient for an address, because the address is or may be
+// durable, or because its consumers compete at the interior router.
 func (u *Uplink) NeedsInterior(address string) bool {
-	// Without the cluster's policies, any address but a temporary one may be a queue.
+	// Without the cluster's policies, any address that is not temporary may be a queue.
 	return u.durable(address) || u.Distribution(address) != store.Multicast ||
 		(!u.hasPolicies.Load() && naming.TemporaryOwner(address) == "")
 }
@@ -213,16 +216,16 @@ func (u *Uplink) durable(address string) bool {
 	return u.partition.status(address).durable || u.state.Durable(address)
 }
 
-// CountPartitioned counts a publish that only the edge's own clients receive.
+// CountPartitioned counts a publish that only the edge's own clients receive; see store.Store.CountPartitioned.
 func (u *Uplink) CountPartitioned(address string) bool {
 	return naming.TemporaryOwner(address) != "" || u.state.CountPartitioned(address)
 }
 
-// hasLocalReceivers reports whether local clients get copies of local publishes to an address that the interior router
-// might reject.
+// hasLocalReceivers reports whether the edge gives local clients copies of a publish to address, before the interior router has
+// had a chance to reject the publish.
 func (u *Uplink) hasLocalReceivers(address string) bool {
 	if u.fwd.Table.HasWildcardConsumers(address) {
-		// Wildcard subscribers count as local clients of every address that they match.
+		// A wildcard subscriber counts as a local client of every address that its pattern matches.
 		return true
 	}
 	if naming.TemporaryOwner(address) != "" || u.Distribution(address) != store.Multicast {
@@ -233,8 +236,10 @@ func (u *Uplink) hasLocalReceivers(address string) bool {
 	return u.interest[address]
 }
 
-// hasJoiningReceivers reports whether receivers that attached during an outage, as if to a topic, have yet to join the queue
-// at their address. They do that at once. Later ones may be right, because the queue may have been removed.
+// hasJoiningReceivers reports whether the address is a queue whose local receivers have not joined the queue yet. During an
+// outage the edge cannot look up queues, so a receiver attaches as if to a topic, and joins the queue as soon as the edge learns
+// of the queue. The check applies only for disconnectTimeout after the status, because the queue may be removed later, and a
+// topic receiver is then legitimate.
 func (u *Uplink) hasJoiningReceivers(address string, h addressState) bool {
 	if h.queueAt.IsZero() || time.Since(h.queueAt) > u.partition.timeout {
 		return false
@@ -244,8 +249,9 @@ func (u *Uplink) hasJoiningReceivers(address string, h addressState) bool {
 	return u.interest[address]
 }
 
-// holdsUnsent reports whether unsent messages with store.WaitForRecovery keep waiting when the edge becomes
-// disconnected, like those to a durable address. No local client can have them, and the policy does not refuse them.
+// holdsUnsent reports whether unsent messages with store.WaitForRecovery keep waiting when the edge becomes disconnected, as
+// messages to a durable address do. The messages keep waiting if no local client can have received them, and the policy does not
+// reject isolated publishes.
 func (u *Uplink) holdsUnsent(address string) bool {
 	return !u.hasLocalReceivers(address) && !u.rejectsIsolated(address)
 }
@@ -253,13 +259,14 @@ func (u *Uplink) holdsUnsent(address string) bool {
 // timeoutResult is the result for a publish that has waited too long for an interior router.
 type timeoutResult struct {
 	store.Result
-	now bool // it applies now, without waiting for requestTimeout
-	// count says that the publisher may still see accepted, if a client of the edge has received the message. It must
-	// be counted with CountPartitioned first.
+	now bool // the result applies immediately, without waiting for requestTimeout
+	// count says that the publisher may still get accepted, if a local client has received the message. CountPartitioned must
+	// count the message first.
 	count bool
 }
 
-// timeoutResults returns the results for messages that an interior router may have received, and for those never sent.
+// timeoutResults returns the result for messages that an interior router may have received (ifSent), and for messages that were
+// never sent (ifUnsent).
 func (u *Uplink) timeoutResults(address string, disconnected bool) (ifSent, ifUnsent timeoutResult) {
 	needsInterior := u.NeedsInterior(address)
 	// A message that was sent may have been delivered, so it must be neither rejected nor released.
@@ -269,13 +276,13 @@ func (u *Uplink) timeoutResults(address string, disconnected bool) (ifSent, ifUn
 		count:  u.Distribution(address) == store.Multicast,
 	}
 	if u.durable(address) {
-		// It may also have been stored. A copy at a local client cannot make it accepted (G1).
+		// The message may also have been stored. A copy at a local client is not enough for the outcome accepted (G1).
 		ifSent.Result = store.Result{Kind: store.Unknown}
 		ifSent.count = false
 	}
 	switch {
 	case needsInterior:
-		// Only an interior router can take the message, so it waits for the whole requestTimeout.
+		// Only an interior router can take the message, so the message waits for the whole requestTimeout.
 		ifUnsent = timeoutResult{Result: store.Result{Kind: store.Rejected, Err: errDisconnected}}
 	case u.rejectsIsolated(address):
 		ifUnsent = timeoutResult{Result: store.Result{Kind: store.Rejected, Err: errIsolated}, now: disconnected}
@@ -295,7 +302,7 @@ func (u *Uplink) timeoutResults(address string, disconnected bool) (ifSent, ifUn
 // noCreditResult returns the result for a publish for which the interior router has given no credit.
 func (u *Uplink) noCreditResult(address string) store.Result {
 	if u.IsAnycast(address) {
-		// as at an interior router without consumers
+		// Release the message, as an interior router does when the address has no consumers.
 		return store.Result{Kind: store.Forwarded, State: amqp.Released{}, Exclusive: true}
 	}
 	return store.Result{Kind: store.Rejected, Err: errNoCredit}
@@ -327,8 +334,8 @@ func (u *Uplink) OnAdmissionChange(f func()) {
 	u.state.OnChange(f)
 }
 
-// Pressure implements store.Store. It reports none: the interior router applies backpressure through the credit of the
-// edge's links.
+// Pressure implements store.Store. An edge reports no pressure, because the interior router applies backpressure through the
+// credit of the edge's links.
 func (u *Uplink) Pressure(string) store.Pressure { return store.Pressure{} }
 
 // OnPressure implements store.Store.
@@ -345,7 +352,8 @@ func (u *Uplink) Unrouted(address string) store.Unrouted {
 	return store.UnroutedAccept
 }
 
-// EndToEnd follows the policies. It is also true for addresses whose messages go to one consumer.
+// EndToEnd implements store.Store from the policies. The result is also true for addresses whose messages go to a single
+// consumer.
 func (u *Uplink) EndToEnd(address string) bool {
 	p := u.policies.Load()
 	return p != nil && ((*p).EndToEnd(address) || (naming.TemporaryOwner(address) == "" && (*p).Distribution(address) != store.Multicast))
@@ -357,8 +365,8 @@ func (u *Uplink) RejectsInOutage(address string) bool {
 	return p != nil && (*p).RejectsInOutage(address)
 }
 
-// Distribution implements store.Store. It reports anycast addresses as queues too, because their local consumers
-// compete with the rest of the network through links of their own to the interior router.
+// Distribution implements store.Store. Anycast addresses are reported as queues, because each local consumer competes with the
+// rest of the network through a separate link to the interior router.
 func (u *Uplink) Distribution(address string) store.Distribution {
 	if p := u.policies.Load(); p != nil && (*p).Distribution(address) != store.Multicast {
 		return store.Queue
@@ -393,7 +401,7 @@ func (u *Uplink) Deduplication(address string) store.Deduplication {
 	return store.Deduplication{}
 }
 
-// PartitionedFor implements store.Store. It is only needed for serving edges, which an edge does not do.
+// PartitionedFor implements store.Store. Only a router that serves edges needs the result.
 func (u *Uplink) PartitionedFor() time.Duration { return 0 }
 
 // PolicyOrigin implements store.Store.
@@ -410,7 +418,7 @@ func (u *Uplink) PolicyOrigin() store.PolicyOrigin {
 // OnPolicy implements store.Store.
 func (u *Uplink) OnPolicy(f func()) { u.onPolicy = f }
 
-// Policies implements store.Store. It is only needed for serving edges, which an edge does not do.
+// Policies implements store.Store. Only a router that serves edges needs the result.
 func (u *Uplink) Policies() []byte { return nil }
 
 // Commit implements store.Store.

@@ -8,16 +8,18 @@ import (
 	"github.com/posthouse/posthouse/router/common/store"
 )
 
-// localAnycast serves balanced and closest addresses among the clients of a disconnected edge. Normally the interior
-// router chooses the consumer. Here the same subscriptions get the messages locally, so they stay
-// attached when the edge loses or regains its connection. Large messages are not handled: they wait for the interior
-// router. Neither are addresses with a broker rule, whose messages must not bypass the broker.
+// localAnycast serves balanced and closest addresses among the clients of a disconnected edge. Normally the interior router
+// chooses the consumer. localAnycast delivers to the same subscription objects instead, so consumers stay attached when the edge
+// loses or regains its connection.
+//
+// Large messages are not served locally, and wait for the interior router. The same holds for addresses with a broker rule, whose
+// messages must not bypass the broker.
 type localAnycast struct {
 	uplink *Uplink
 
 	mu struct {
 		sync.Mutex
-		consumers map[string][]*subscription   // by address; the next one to try is first
+		consumers map[string][]*subscription   // by address; the next consumer to try is first
 		pending   map[string][]*pendingPublish // by address, oldest first
 		unsettled map[localDelivery]*pendingPublish
 		running   bool // a goroutine is in dispatch
@@ -46,7 +48,7 @@ func (l *localAnycast) serves(address string) bool {
 	return len(l.mu.consumers[address]) > 0
 }
 
-// publish takes a message if serves is true for its address.
+// publish queues a message for a local consumer and returns true, if serves is true for the message's address.
 func (l *localAnycast) publish(p store.Publish) bool {
 	if !l.serves(p.Address) {
 		return false
@@ -58,22 +60,22 @@ func (l *localAnycast) publish(p store.Publish) bool {
 	return true
 }
 
-// refresh finds the consumers among subs, attaches new ones, and gives back the messages that have lost theirs. It is
-// called periodically.
+// refresh finds the anycast consumers among subs, attaches new consumers, and returns the messages that no longer have a consumer
+// to the publishers. Uplink.Tick calls refresh periodically.
 func (l *localAnycast) refresh(subs []*subscription, disconnected bool) {
 	consumers := map[string][]*subscription{}
 	if disconnected {
 		for _, x := range subs {
 			source := x.request.Source
-			// An edge attaches the receivers of an anycast address like those of a queue, so they have Queue set.
+			// An edge attaches the receivers of an anycast address like the receivers of a queue, so request.Queue is set.
 			// attachLocally comes last, because it may answer the client's attach.
 			if x.request.Queue && l.uplink.IsAnycast(source.Address) && l.uplink.Brokered(source.Address) == "" && x.attachLocally() {
 				consumers[source.Address] = append(consumers[source.Address], x)
 			}
 		}
 	}
-	// A message that no consumer has seen is released. One whose consumer has left may have been processed, so it
-	// counts as a failed delivery. The publishers get these results after the lock is released.
+	// A message that no consumer has seen is released. A message whose consumer has left may have been processed, so it counts as
+	// a failed delivery. The publishers get these results after the lock is released.
 	var unseen, seen []*pendingPublish
 	l.mu.Lock()
 	l.mu.consumers = consumers
@@ -99,8 +101,8 @@ func (l *localAnycast) refresh(subs []*subscription, disconnected bool) {
 	l.wake()
 }
 
-// attachLocally answers the client's attach if that is still due. It returns false if the link has ended, or still
-// has a link to an interior router.
+// attachLocally answers the client's attach, if that has not happened yet. It returns false if the client's link has ended, or if
+// sub still has a link to an interior router.
 func (sub *subscription) attachLocally() bool {
 	sub.mu.Lock()
 	live := sub.ending == nil && !sub.closed && sub.conn == nil
@@ -113,7 +115,8 @@ func (sub *subscription) attachLocally() bool {
 	return live
 }
 
-// wake starts dispatch if a message is pending. Consumers must not be called from within their own calls.
+// wake starts dispatch if a message is pending. dispatch runs on a new goroutine, because a store.Consumer must not be called
+// from within a call that the consumer has made.
 func (l *localAnycast) wake() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -144,7 +147,7 @@ func (l *localAnycast) next() (localDelivery, *pendingPublish) {
 			if !ok {
 				continue
 			}
-			// Move the consumer to the back, so that the consumers take turns.
+			// Move the consumer to the back, for round-robin.
 			l.mu.consumers[address] = append(slices.Delete(consumers, i, i+1), x)
 			l.mu.pending[address] = list[1:]
 			if len(list) == 1 {
@@ -166,7 +169,7 @@ func (l *localAnycast) next() (localDelivery, *pendingPublish) {
 func (sub *subscription) takeCredit() (store.Handle, bool) {
 	sub.mu.Lock()
 	defer sub.mu.Unlock()
-	// Once the subscription has a connection again, its credit belongs to the interior router.
+	// Once the subscription has a connection again, the client's credit belongs to the interior router.
 	servedLocally := sub.conn == nil && sub.ending == nil && !sub.closed
 	if sub.delivered >= sub.allowed || !servedLocally {
 		return store.Handle{}, false
@@ -175,7 +178,7 @@ func (sub *subscription) takeCredit() (store.Handle, bool) {
 	return store.Handle{Shard: localShard, Seq: sub.delivered}, true
 }
 
-// outcome passes a consumer's outcome to the publisher, if the delivery was a local one.
+// outcome passes a consumer's outcome to the publisher, if the delivery was local.
 func (l *localAnycast) outcome(x *subscription, h store.Handle, state amqp.DeliveryState) {
 	if h.Shard != localShard {
 		return

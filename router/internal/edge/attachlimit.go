@@ -8,26 +8,26 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// attachLimiter bounds the outstanding attaches of a connection. An interior router that is short of memory refuses
-// each one, and ends a session with too many refused links (endpoint.Config.MaxRefusedLinks). That would be the session
-// of all publishers.
+// attachLimiter bounds the outstanding attaches of a connection to wire.MaxPendingAttaches. An interior router that is low on
+// memory refuses every attach, and ends a session that has too many refused links (endpoint.Config.MaxRefusedLinks). Without the
+// bound, the edge could lose the session that all publishers share.
 type attachLimiter struct {
 	mu      sync.Mutex
 	pending map[uplinkUser]time.Time // when each attach was sent
 	waiters map[uplinkUser]struct{}
 }
 
-// uplinkUser is a publisher or subscription that needs its own link to the interior router.
+// uplinkUser is a publisher or subscription that needs a separate link to the interior router.
 type uplinkUser interface {
 	// attach attaches the link, if it is still needed.
 	attach()
 }
 
-// attachSlotTTL is how long an attach counts as outstanding. A refusal comes at once, whereas a subscription may
-// wait for the store, and must not hold up other attaches.
+// attachSlotTTL is how long an attach counts as outstanding. A refusal arrives immediately, whereas the attach of a subscription
+// may wait for the store, and must not block other attaches.
 const attachSlotTTL = time.Second
 
-// tryAcquire reports whether x may attach now. If not, its attach method is called again later.
+// tryAcquire reports whether x may attach now. If not, x.attach is called when a slot is free.
 func (l *attachLimiter) tryAcquire(x uplinkUser) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -25,14 +25,14 @@ type uplinkConn struct {
 	ready         chan struct{}   // closed when the handshake is complete
 	done          chan struct{}   // closed when the connection has ended
 	leave         syncutil.Signal // notified when the interior router asks the edge to leave
-	finishing     atomic.Bool     // subscriptions have no credit
+	finishing     atomic.Bool     // the subscriptions' credit is withdrawn; see finishDeliveries
 	quiescing     atomic.Bool     // no new publishes are sent, and no deliveries are passed on
 	closed        atomic.Bool
 	aborted       atomic.Bool       // the edge abandoned the handshake
-	session       *endpoint.Session // for all links that do not need their own session
+	session       *endpoint.Session // shared by all links that do not need a separate session
 	name          string            // of the interior router
 	view          atomic.Pointer[wire.NetworkView]
-	partitionedAt atomic.Int64 // when the interior router lost its quorum, in Unix milliseconds; 0 if it has one
+	partitionedAt atomic.Int64 // When the interior router lost its quorum, in Unix milliseconds; 0 while the router has a quorum.
 	lastDuplicate string       // the last ToEdge.DuplicateAt; owned by the reader goroutine
 
 	attaches attachLimiter
@@ -42,8 +42,8 @@ type uplinkConn struct {
 	packets wire.PacketQueue
 }
 
-// Opened checks the interior router's identity and attaches the standard links. The control receiver comes last, and
-// tells the interior router that the edge is complete.
+// Opened checks the interior router's identity, and attaches the control, packet and direct links. The control receiver comes
+// last, which tells the interior router that the edge has attached all of these links.
 func (uc *uplinkConn) Opened(c *endpoint.Conn, remote *amqp.Open) {
 	local := uc.uplink.local
 	name, err := local.CheckOpen(remote)
@@ -90,7 +90,7 @@ func (uc *uplinkConn) Opened(c *endpoint.Conn, remote *amqp.Open) {
 	}
 }
 
-// Attached passes a link to its user, or accepts a link that the interior router opens for large messages.
+// Attached passes a link to its uplinkUser, or accepts a link that the interior router opens for large messages.
 func (uc *uplinkConn) Attached(l endpoint.Link) {
 	r, isReceiver := l.(*endpoint.Receiver)
 	opensStream := isReceiver && l.Pending() && l.Remote().Target != nil && l.Remote().Target.Address == wire.LinkStream
@@ -105,7 +105,7 @@ func (uc *uplinkConn) Attached(l endpoint.Link) {
 	}
 	switch x := l.Data().(type) {
 	case string:
-		// This is a control link or a packet link. Opened has set its name as its data.
+		// This is a control link or a packet link, whose data Opened has set to the link's name.
 		if s, ok := l.(*endpoint.Sender); ok {
 			uc.mu.Lock()
 			if x == wire.LinkEdge {
@@ -174,7 +174,8 @@ func (uc *uplinkConn) handleControl(d *endpoint.Delivery) error {
 		u.local.Guard.LearnMembers(*msg.Members)
 	}
 	if msg.Auth != nil {
-		// A partitioned interior router may have an older version. Any other is right, whatever the edge had before.
+		// A partitioned interior router may have outdated users and permissions. The state from any other router is
+		// authoritative, regardless of the edge's earlier version.
 		if err := u.local.Guard.Update(msg.Auth, msg.PartitionedFor == 0); err != nil {
 			return err
 		}
@@ -183,7 +184,7 @@ func (uc *uplinkConn) handleControl(d *endpoint.Delivery) error {
 		if err := u.setPolicies(msg.Policies, msg.PartitionedFor == 0); err != nil {
 			return err
 		}
-		// Policies arrive again with each change. Only this goroutine closes the channel, so the check is safe.
+		// Policies arrive again with each change. Only this goroutine closes uc.ready, so the check does not race.
 		select {
 		case <-uc.ready:
 		default:
@@ -199,13 +200,13 @@ func (uc *uplinkConn) handleControl(d *endpoint.Delivery) error {
 	}
 	for address, status := range msg.Queues {
 		if status.Queue && u.partition.status(address).refusal != nil {
-			u.partition.invalidate(address) // the refusal may be that of a removed queue, and its update may come later
+			u.partition.invalidate(address) // The refusal may concern an earlier, removed queue, and the status update may arrive later.
 		}
 		u.queues.complete(address, status)
 		if status.Queue {
 			u.onQueue(address)
 		} else if status.Refusal != nil {
-			u.flush(nil) // the lookups of other users
+			u.flush(nil) // send the lookups of other users
 		}
 	}
 	first := false
@@ -213,8 +214,8 @@ func (uc *uplinkConn) handleControl(d *endpoint.Delivery) error {
 	for address, up := range msg.Addresses {
 		if u.publishers[primaryKey(address)] != nil { // without a publisher, the status would never be updated or removed
 			first = u.partition.setStatus(address, up, uc.number) || first
-			// A partitioned interior router may not know every durable address, so the edge does not persist its
-			// denial.
+			// A partitioned interior router may not know every durable address, so the edge does not persist "not durable" from
+			// such a router.
 			if up.Durable || msg.PartitionedFor == 0 {
 				u.state.SetDurable(address, up.Durable)
 			}
@@ -274,7 +275,7 @@ func (uc *uplinkConn) Credit(s *endpoint.Sender) {
 	}
 }
 
-// Outcome passes the outcome of a publish to its publisher.
+// Outcome passes the outcome of a publish to the link's publisher.
 func (uc *uplinkConn) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
 	switch x := s.Data().(type) {
 	case *uplinkPublisher:
@@ -297,7 +298,7 @@ func (uc *uplinkConn) SenderState(r *endpoint.Receiver, ref endpoint.DeliveryRef
 	}
 }
 
-// SenderFlow passes a subscription's backlog and properties to its client.
+// SenderFlow passes a subscription's backlog and properties to the client.
 func (uc *uplinkConn) SenderFlow(r *endpoint.Receiver, properties map[amqp.Symbol]any) {
 	if x, ok := r.Data().(*subscription); ok {
 		x.noteSharing(properties)
@@ -315,7 +316,7 @@ func (uc *uplinkConn) Drained(r *endpoint.Receiver) {
 // StreamEnded handles the end of a large message.
 func (uc *uplinkConn) StreamEnded(r *endpoint.Receiver, st *endpoint.Stream, whole bool) {
 	if sub, ok := r.Data().(*subscription); ok {
-		// deliver sets the stream's data only if it passes the message to the client.
+		// subscription.deliver sets the stream's data only if the message is passed to the client.
 		if ref, given := st.Data().(endpoint.DeliveryRef); !whole {
 			sub.aborted(ref, given)
 		}
@@ -324,10 +325,10 @@ func (uc *uplinkConn) StreamEnded(r *endpoint.Receiver, st *endpoint.Stream, who
 	}
 }
 
-// Detached notifies the link's user.
+// Detached notifies the link's uplinkUser.
 func (uc *uplinkConn) Detached(l endpoint.Link, d endpoint.Detached) {
 	if x, ok := l.Data().(uplinkUser); ok {
-		uc.attaches.release(x) // first, because the user may attach again
+		uc.attaches.release(x) // first, because x may attach again
 		defer uc.attaches.wakeWaiters()
 	}
 	switch x := l.Data().(type) {
@@ -343,7 +344,7 @@ func (uc *uplinkConn) Detached(l endpoint.Link, d endpoint.Detached) {
 	case *subscription:
 		x.detached(d)
 		l.Session().End(nil)
-	default: // the connection needs all its standard links, except those for large messages
+	default: // the connection needs all other links, except for the links for large messages
 		in, ok := x.(*forward.Inbound)
 		if !d.Lost && !(ok && in.IsBulk()) {
 			uc.conn.Close(nil)
@@ -351,7 +352,7 @@ func (uc *uplinkConn) Detached(l endpoint.Link, d endpoint.Detached) {
 	}
 }
 
-// Ended closes the connection if its main session has ended. Run then reconnects.
+// Ended closes the connection if the main session has ended. Uplink.Run then reconnects.
 func (uc *uplinkConn) Ended(s *endpoint.Session, err *amqp.Error) {
 	if s == uc.session {
 		uc.uplink.local.Logger.Debug("interior router ended the session", "node", uc.name, "error", err)
@@ -370,10 +371,10 @@ func (uc *uplinkConn) Closed(_ *endpoint.Conn, err error) {
 	delete(u.deletedUpdates, uc.key())
 	u.mu.Unlock()
 	u.fwd.Temporaries.MarkStale(uc.key(), time.Now())
-	// Only the end of the active connection starts an outage. This one may be a candidate that was never activated.
+	// Only the end of the active connection starts an outage. uc may be a candidate that was never activated.
 	if u.conn.CompareAndSwap(uc, nil) {
 		u.mu.Lock()
-		// An interior router that has lost the edge assumes that all its clients are gone; see sendEnded.
+		// An interior router that has lost the edge assumes that all of the edge's clients are gone; see sendEnded.
 		clear(u.endedUpdates)
 		u.mu.Unlock()
 		u.cfg.OnChange()

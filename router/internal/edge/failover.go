@@ -15,7 +15,14 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// An edge connects to the first of its uplinks that responds, and keeps looking for a better one.
+// An edge dials Options.Uplinks in order of preference, dialStagger (300 ms) apart, and uses the first interior router that
+// responds. Every 7.5 to 22.5 s, the edge then looks for a better router (see candidates). A planned switch has these steps,
+// which keep redeliveries and resends to a minimum:
+//  1. The edge opens the new connection, but does not use it yet.
+//  2. finishDeliveries lets the consumers settle their deliveries, for at most 10 s. This step is skipped if the old router has
+//     asked the edge to leave, or has no quorum.
+//  3. quiesce stops publishing, and waits up to 1 s for the outcomes.
+//  4. The edge closes the old connection, and activates the new connection.
 
 const (
 	// failbackInterval is the average time between attempts to reach a better interior router.
@@ -35,7 +42,8 @@ func (u *Uplink) Run(ctx context.Context) {
 	})
 }
 
-// keepConn waits until the connection has ended. If it closed the connection in favor of a better one, it returns that.
+// keepConn waits until connection a has ended. If keepConn closed a in favor of a better connection, it returns the better
+// connection.
 func (u *Uplink) keepConn(ctx context.Context, a *uplinkConn) (better *uplinkConn) {
 	interval := u.failbackInterval
 	leave := a.leave // nil once the interior router has asked the edge to leave
@@ -44,11 +52,11 @@ func (u *Uplink) keepConn(ctx context.Context, a *uplinkConn) (better *uplinkCon
 		case <-a.done:
 			return nil
 		case <-leave:
-			// Any other router will do, and this one refuses new connections.
+			// Any router is acceptable now. The current router will not be chosen, because it refuses new connections.
 			interval = 100 * time.Millisecond
 			leave = nil
 		case <-time.After(interval/2 + rand.N(interval)):
-			// The interval is random, so that the edges of one router do not all move at once.
+			// The interval has jitter, so that the edges of a router do not all move at once.
 		}
 		candidates := u.candidates(a)
 		if leave == nil {
@@ -67,7 +75,8 @@ func (u *Uplink) keepConn(ctx context.Context, a *uplinkConn) (better *uplinkCon
 			stop()
 		}
 	}
-	// A router that asks the edge to leave has waited for the deliveries itself. One without a quorum commits no outcome.
+	// Waiting for deliveries is pointless in two cases. A router that asks the edge to leave has already waited, and a router
+	// without a quorum cannot commit outcomes.
 	if leave != nil && a.partitionedAt.Load() == 0 {
 		u.finishDeliveries(a)
 	}
@@ -77,11 +86,12 @@ func (u *Uplink) keepConn(ctx context.Context, a *uplinkConn) (better *uplinkCon
 	return better
 }
 
-// maxFinishTimeout bounds Config.FinishTimeout. Two routers claim the edge meanwhile, which must not look like two edges.
+// maxFinishTimeout bounds Config.FinishTimeout. Two interior routers claim the edge during that wait, so a longer wait would be
+// reported as two edges with the same name.
 const maxFinishTimeout = wire.DuplicateNameTimeout * 2 / 3
 
-// finishDeliveries stops new deliveries on a connection, and waits until the clients have settled those that they have.
-// The others would be delivered again after the switch.
+// finishDeliveries stops new deliveries on a connection, and waits until the clients have settled their open deliveries. A
+// delivery that is still unsettled at the switch is redelivered.
 func (u *Uplink) finishDeliveries(a *uplinkConn) {
 	a.finishing.Store(true)
 	_, subs, _ := u.snapshot()
@@ -109,7 +119,8 @@ func (sub *subscription) hasOpenDeliveries() bool {
 	return len(sub.open) > 0
 }
 
-// quiesceTimeout is how long new publishes wait, before a switch, for the outcomes of those sent on the old connection.
+// quiesceTimeout is how long a switch waits for the outcomes of the publishes on the old connection. New publishes are delayed
+// meanwhile.
 const quiesceTimeout = time.Second
 
 // quiesce stops publishing on a connection, and waits for the outstanding outcomes.
@@ -133,7 +144,7 @@ func (u *Uplink) awaitsOutcomes() bool {
 		busy = busy || x.begun
 	}
 	u.mu.Unlock()
-	// A publisher's lock comes before the uplink's, so this loop must run without u.mu.
+	// uplinkPublisher.mu is taken before Uplink.mu, so this loop must run without u.mu.
 	for _, up := range publishers {
 		up.mu.Lock()
 		busy = busy || up.next > 0
@@ -145,7 +156,7 @@ func (u *Uplink) awaitsOutcomes() bool {
 // candidate is an uplink to dial.
 type candidate struct {
 	index       int
-	needsQuorum bool // a partitioned interior router will not do
+	needsQuorum bool // a partitioned interior router is not acceptable
 }
 
 // candidates returns the uplinks that are better than current, best first, or all uplinks if current is nil. If
@@ -157,10 +168,10 @@ func (u *Uplink) candidates(current *uplinkConn) (all []candidate) {
 		case current == nil:
 			all = append(all, candidate{index: i})
 		case i < current.index:
-			// A preferred router is better, unless the edge would trade a router with a quorum for one without.
+			// A preferred router is better, unless it lacks a quorum and the current router has a quorum.
 			all = append(all, candidate{i, !partitioned})
 		case i > current.index && partitioned:
-			// A less preferred router is better only if it has the quorum that the current one lacks.
+			// A less preferred router is better only if it has a quorum and the current router does not.
 			all = append(all, candidate{i, true})
 		}
 	}
@@ -188,7 +199,7 @@ func (u *Uplink) dialAny(ctx, search context.Context, candidates []candidate) *u
 		case first == nil:
 			first = a
 			stop()
-		default: // both became ready at once
+		default: // two connections became ready at once
 			a.conn.Close(nil)
 		}
 	}
@@ -251,7 +262,7 @@ func (u *Uplink) dial(ctx, search context.Context, x candidate) *uplinkConn {
 	return nil
 }
 
-// handshakeFailed logs why a connection ended, if it never became ready.
+// handshakeFailed logs why a connection ended, if the connection never became ready.
 func (u *Uplink) handshakeFailed(a *uplinkConn, err error) {
 	var peerErr *endpoint.PeerError
 	var localErr *endpoint.LocalError
@@ -265,7 +276,7 @@ func (u *Uplink) handshakeFailed(a *uplinkConn, err error) {
 		// One end has closed the connection with a reason. Each new reason is worth logging.
 		u.logFailure(a.address, err.Error(), err)
 	case err != nil && !a.aborted.Load():
-		// This is a network error. If dial aborted the handshake, the error is only a result of that.
+		// This is a network error. An error that results from dial aborting the handshake is not logged.
 		u.logFailure(a.address, "", err)
 	}
 }

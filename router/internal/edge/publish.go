@@ -20,21 +20,24 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// uplinkPublisher sends the messages that one user of the edge publishes to one address: numbered, in order, on one link.
-// It keeps each message until its outcome arrives, and resends it if the link is lost.
+// uplinkPublisher sends the messages that one user of the edge publishes to one address. The messages are numbered, and are sent
+// in order on one link. Each message stays queued until its outcome arrives, and is resent if the link is lost. For example, if
+// messages 7 to 9 were sent and only 7 has an outcome at a failover, the next attach sets wire.PropEdgeResent to 9, and 8 and 9
+// are resent with the same numbers, so that duplicates can be discarded.
 //
-// The interior router holds back a whole link, so users must not share one (G15). An address's primary publisher serves its
-// first user, and maintains its status. Each further user gets a secondary one. Most addresses so need a single link.
+// The interior router throttles a link as a whole, so users must not share a link (G15). The primary publisher of an address
+// serves the first user, and maintains the address's status. Each further user gets a secondary publisher. Most addresses
+// therefore need only one link.
 type uplinkPublisher struct {
 	uplink *Uplink
 	publisherKey
 
-	// The user of a primary publisher, from its first message on. Guarded by Uplink.mu.
+	// The user that a primary publisher serves, set by the first message. Guarded by Uplink.mu.
 	firstUser string
 	hasUser   bool
 
 	mu           sync.Mutex
-	conn         *uplinkConn                 // the connection of the link, attached or not; may be nil
+	conn         *uplinkConn                 // the link's connection, set when the attach is sent; may be nil
 	link         *endpoint.Sender            // nil until attached
 	queue        queue.FIFO[*pendingPublish] // starts at the oldest message without a result
 	next         int                         // index of the next message to send
@@ -44,7 +47,7 @@ type uplinkPublisher struct {
 	retryAt      time.Time                   // earliest next attach, after the interior router detached the link
 	needsStatus  bool                        // publishes wait for the address's status
 	pinned       bool                        // the link represents local links to another router's temporary address
-	closed       bool                        // removed as idle; a new publisher may replace it
+	closed       bool                        // closed as idle; a new publisher may take over the key
 }
 
 // publisherKey identifies an uplinkPublisher.
@@ -67,8 +70,8 @@ func (k publisherKey) linkName() string {
 	return wire.LinkPrefixPublish + k.address
 }
 
-// producer returns the link's wire.PropEdgeProducer. The store requires the numbers of one producer to arrive in order, so
-// each link to an address needs its own.
+// producer returns the link's wire.PropEdgeProducer. The store requires the numbers of a producer to arrive in order, so each
+// link to an address needs a different producer.
 func (up *uplinkPublisher) producer() []byte {
 	edge := up.uplink.producer[:]
 	if !up.secondary {
@@ -78,7 +81,8 @@ func (up *uplinkPublisher) producer() []byte {
 	return sum[:len(edge)]
 }
 
-// invalidateStatus makes the next publish ask for the address's status. Only a primary link's attach brings a new one.
+// invalidateStatus makes the next publish request the address's status. A secondary publisher does nothing, because only the
+// attach of the primary link brings a new status.
 func (up *uplinkPublisher) invalidateStatus() {
 	if !up.secondary {
 		up.uplink.partition.invalidate(up.address)
@@ -92,7 +96,7 @@ type pendingPublish struct {
 	since  time.Time
 
 	// Guarded by uplinkPublisher.mu.
-	sent      bool // it was sent on a link that was lost
+	sent      bool // the message was sent on a link that was then lost
 	completed bool
 	ref       endpoint.SendRef // on the current link
 	abandoned delivery.Abandonment
@@ -106,14 +110,14 @@ type pendingPublish struct {
 
 // Release implements endpoint.Releaser: a connection no longer needs the payload.
 func (p *pendingPublish) Release() {
-	// Release and Done may race. Each writes its own field before it reads the other's, so at least one of them calls
+	// Release and Done may race. Each method writes its own field before reading the other field, so at least one method calls
 	// report, which ignores a second call.
 	if p.payloadReaders.Add(-1) == 0 && p.hasResult.Load() {
 		go p.report()
 	}
 }
 
-// Done reports the result to the publisher. That returns ownership of the payload, so it is deferred until no
+// Done reports the result to the publisher. The report returns ownership of the payload, so the report is deferred until no
 // connection needs the bytes.
 func (p *pendingPublish) Done(result store.Result) {
 	p.result = result
@@ -130,8 +134,8 @@ func (p *pendingPublish) report() {
 }
 
 const (
-	// idleTimeout is how long an unused link stays attached. idleTimeoutMany applies beyond manyPublishers links,
-	// because a responder publishes to a new address for each request.
+	// idleTimeout is how long an unused link stays attached. With more than manyPublishers links, idleTimeoutMany applies
+	// instead, because a responder publishes to a new reply address for each request.
 	idleTimeout     = 30 * time.Second
 	idleTimeoutMany = 2 * time.Second
 	manyPublishers  = 1000
@@ -165,7 +169,7 @@ func (u *Uplink) PublishesTo(address, user string) bool {
 	return (primary != nil && primary.mayServe(user)) || u.publishers[secondaryKey(address, user)] != nil
 }
 
-// mayServe reports whether a primary publisher is the user's, or has no user yet. The caller holds Uplink.mu.
+// mayServe reports whether a primary publisher serves user, or has no user yet. The caller holds Uplink.mu.
 func (up *uplinkPublisher) mayServe(user string) bool { return !up.hasUser || up.firstUser == user }
 
 // publisher returns the primary publisher of an address, creating it if necessary.
@@ -189,7 +193,9 @@ func (u *Uplink) publisherFor(address, user string) *uplinkPublisher {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if up := u.publishers[secondaryKey(address, user)]; up != nil {
-		return up // even if the primary one is free by now, or new messages could overtake those that wait here
+		// Keep using the secondary publisher even if the primary publisher is free by now, because new messages could otherwise
+		// overtake the messages queued in up.
+		return up
 	}
 	primary := u.publisherLocked(primaryKey(address))
 	if !primary.mayServe(user) {
@@ -200,13 +206,13 @@ func (u *Uplink) publisherFor(address, user string) *uplinkPublisher {
 	return primary
 }
 
-// lockPublisher returns the primary publisher of an address; see lockOpen.
+// lockPublisher returns the primary publisher of an address, locked; see lockOpen.
 func (u *Uplink) lockPublisher(address string) *uplinkPublisher {
 	return lockOpen(func() *uplinkPublisher { return u.publisher(address) })
 }
 
-// lockOpen returns the result of find, locked and with lastUsed set to now. If Tick has just closed that publisher, it waits
-// for a new one.
+// lockOpen returns the result of find, locked and with lastUsed set to now. If Tick has just closed that publisher, lockOpen
+// retries until find returns a new publisher.
 func lockOpen(find func() *uplinkPublisher) *uplinkPublisher {
 	for {
 		up := find()
@@ -219,7 +225,8 @@ func lockOpen(find func() *uplinkPublisher) *uplinkPublisher {
 	}
 }
 
-// RequestStatus requests the status of an address. The interior router sends it when a publisher's link is attached.
+// RequestStatus requests the status of an address by attaching the primary publisher's link. The interior router then sends the
+// status.
 func (u *Uplink) RequestStatus(address string) {
 	up := u.lockPublisher(address)
 	defer up.mu.Unlock()
@@ -231,14 +238,14 @@ func (u *Uplink) RequestStatus(address string) {
 func (up *uplinkPublisher) busyLocked() bool {
 	if up.needsStatus {
 		a := up.uplink.conn.Load()
-		// publishes that still wait request it again on the next connection
+		// If the connection is lost, publishes that still wait request the status again on the next connection.
 		up.needsStatus = a != nil && up.uplink.partition.status(up.address).conn != a.number
 	}
 	return up.needsStatus || up.pinned || up.queue.Len() > 0
 }
 
-// attachSuccessor attaches the publisher that has replaced a closed one. It had to wait for the old link, whose name it
-// reuses, to be detached.
+// attachSuccessor attaches the publisher that has replaced a closed publisher. The successor reuses the link name, so it had to
+// wait until the old link was detached.
 func (u *Uplink) attachSuccessor(before *uplinkPublisher) {
 	u.mu.Lock()
 	up := u.publishers[before.publisherKey]
@@ -255,14 +262,13 @@ func (up *uplinkPublisher) attach() {
 	up.attachLocked(time.Now())
 }
 
-// attachLocked attaches a link if the publisher needs one: for messages, for the address's status, or because it is
-// pinned.
+// attachLocked attaches a link if the publisher has messages, needs the address's status, or is pinned.
 func (up *uplinkPublisher) attachLocked(now time.Time) {
 	a := up.uplink.conn.Load()
 	if a == nil || up.conn == a {
-		return // there is no connection, or the attach has been sent on it
+		return // there is no connection, or the attach has already been sent
 	}
-	// tryAcquire comes last, because it takes a slot that must be released.
+	// tryAcquire comes last, because the slot that it takes must be released.
 	if !up.busyLocked() || now.Before(up.retryAt) || !a.attaches.tryAcquire(up) {
 		return
 	}
@@ -314,15 +320,15 @@ func (up *uplinkPublisher) sendLocked(b *endpoint.Batch) {
 			return
 		}
 		up.next++
-		// The publisher settled the message while it was queued. It no longer waits for an outcome, so the edge settles
-		// the message too, now that it is sent.
+		// The client settled the message while the message was queued, and no longer waits for an outcome. Now that the message
+		// is sent, the edge settles it too.
 		if !p.completed && p.abandoned != delivery.NotAbandoned && up.forgetLocked(p) {
 			up.completeLocked([]*pendingPublish{p}, store.Result{Kind: store.Unmatched})
 		}
 	}
 }
 
-// publishTag returns what the interior router must know about a message besides its bytes.
+// publishTag returns the metadata that the interior router needs in addition to a message's bytes.
 func publishTag(p *store.Publish, number uint64) wire.PublishTag {
 	tag := wire.PublishTag{Number: number, Client: p.Client, User: auth.HashUser(p.User), Expects: p.Type, Wait: p.Wait}
 	if paced, ok := p.Receipt.(interface{ Taken() bool }); ok {
@@ -335,7 +341,7 @@ func (up *uplinkPublisher) sendOneLocked(p *pendingPublish, b *endpoint.Batch) b
 	tag := publishTag(&p.Publish, p.number)
 	out := endpoint.Outgoing{Tag: tag.Append(p.tag[:0]), Cookie: p}
 	out.Prefix, out.Tail = withDedupKey(p.Key, p.Payload)
-	// The connection borrows the payload. The result is not reported until it calls p.Release.
+	// The connection borrows the payload, so the result is not reported until the connection calls p.Release.
 	p.payloadReaders.Add(1)
 	out.Message = endpoint.NewBorrowedMessage(out.Tail, p)
 	var err error
@@ -344,7 +350,7 @@ func (up *uplinkPublisher) sendOneLocked(p *pendingPublish, b *endpoint.Batch) b
 	return err == nil // never too large: routers accept more than delivery.MaxInline from each other
 }
 
-// withDedupKey returns payload as head and tail, with k in a delivery annotation. If k is nil, so is head.
+// withDedupKey returns payload as head and tail, with k in a delivery annotation. If k is nil, head is nil.
 func withDedupKey(k *store.DedupKey, payload []byte) (head, tail []byte) {
 	if k == nil {
 		return nil, payload
@@ -361,8 +367,8 @@ func withDedupKey(k *store.DedupKey, payload []byte) (head, tail []byte) {
 	return head, s.Tail()
 }
 
-// completeLocked gives messages a result. It reports it on another goroutine, because the caller may be inside their
-// publisher's call.
+// completeLocked gives messages a result. The result is reported on another goroutine, because the caller may be running inside a
+// call from the messages' publisher.
 func (up *uplinkPublisher) completeLocked(all []*pendingPublish, result store.Result) {
 	if len(all) == 0 {
 		return
@@ -377,7 +383,7 @@ func (up *uplinkPublisher) completeLocked(all []*pendingPublish, result store.Re
 	}()
 }
 
-// pendingLocked returns the messages without a result that match.
+// pendingLocked returns the messages that have no result yet and satisfy match.
 func (up *uplinkPublisher) pendingLocked(match func(*pendingPublish) bool) (all []*pendingPublish) {
 	for _, p := range up.queue.All() {
 		if !p.completed && match(p) {
@@ -387,10 +393,10 @@ func (up *uplinkPublisher) pendingLocked(match func(*pendingPublish) bool) (all 
 	return all
 }
 
-// doneLocked removes a message from the queue.
+// doneLocked marks a message as completed, and removes the completed messages from the front of the queue.
 func (up *uplinkPublisher) doneLocked(p *pendingPublish) {
 	p.completed = true
-	// Results arrive in any order. A completed message keeps its slot until all earlier ones are completed.
+	// Results arrive in any order. A completed message stays in the queue until all earlier messages are completed.
 	for up.queue.Len() > 0 && up.queue.Front().completed {
 		up.queue.Advance()
 		up.next = max(up.next-1, 0)
@@ -406,7 +412,7 @@ func (up *uplinkPublisher) outcome(o *endpoint.Outcome) {
 	}
 	up.mu.Lock()
 	if o.Lost {
-		// The flag is never cleared: a message that any link has sent may have been stored.
+		// p.sent is never cleared, because a message that any link has sent may have been stored.
 		p.sent = p.sent || o.Sent
 		up.mu.Unlock()
 		return
@@ -424,7 +430,7 @@ func (up *uplinkPublisher) outcome(o *endpoint.Outcome) {
 	}
 	result := up.uplink.resultOf(up.address, o.State)
 	if wasResent && result.Kind == store.Rejected {
-		// A rejection promises that no one gets the message, but an earlier attempt may have been stored.
+		// A rejection promises that the message is not delivered, but an earlier attempt may have been stored.
 		result = store.Result{Kind: store.Unknown}
 	}
 	p.Done(result)
@@ -439,8 +445,8 @@ func (u *Uplink) resultOf(address string, state amqp.DeliveryState) store.Result
 		return store.Result{Kind: store.Committed, Taken: true}
 	case amqp.Rejected:
 		if wire.IsBuffered(state) {
-			// This is no rejection. The protocol uses it for a message that is accepted, but that no subscriber has
-			// taken.
+			// This is not a real rejection. wire.StateBuffered means that the message is accepted, but that no subscriber has
+			// taken it.
 			return store.Result{Kind: store.Committed}
 		}
 		if s.Error == nil || s.Error.Info[wire.InfoBySubscriber] == nil {
@@ -463,18 +469,20 @@ func (up *uplinkPublisher) detached(d endpoint.Detached) {
 	up.conn = nil
 	up.lostAt = now
 	if d.Lost || up.closed {
-		// After a lost connection, the messages stay queued for the next one. A closed publisher has no messages.
+		// After a lost connection, the messages stay queued for the next connection. A closed publisher has no messages.
 		return
 	}
 	// A pinned publisher keeps a link to another router's temporary address, even without messages.
 	up.pinned = up.pinned && !isAddressGone(d.Err)
 	up.invalidateStatus() // without a link, status changes are not reported
-	// Another router's temporary address turns out to be gone only after the attach, and a new link would end the same way.
+	// The interior router finds out only after the attach that another router's temporary address is gone. Do not retry in that
+	// case, because a new link would end the same way.
 	mayRetry := (wasAttached && !isAddressGone(d.Err)) || d.Err == nil
 	if mayRetry {
 		up.retryAt = now.Add(200 * time.Millisecond)
-		// The outcome of some message is unknown, most likely that of the oldest. Messages are resent until they
-		// are older than requestTimeout. Those that wait for a recovery are always resent, or later ones would pass them (G3).
+		// The detach may report that the outcome of some message, most likely the oldest, is unknown. Messages are then resent
+		// until they are older than requestTimeout. Messages with store.WaitForRecovery are always resent, because later messages
+		// would otherwise overtake them (G3).
 		hasExpired := func(p *pendingPublish) bool {
 			return p.sent && p.Wait != store.WaitForRecovery && now.Sub(p.since) > requestTimeout
 		}
@@ -486,7 +494,7 @@ func (up *uplinkPublisher) detached(d endpoint.Detached) {
 	// The interior router has refused the link. The refusal answers a request for the status, and fails all messages.
 	refusal := resultOfDetach(d.Err)
 	up.needsStatus = false
-	// The refusal of a secondary link may concern only its user, so it does not become the status of the address.
+	// The refusal of a secondary link may concern only that link's user, so the refusal does not become the address's status.
 	if refusal.Kind == store.Rejected && !up.secondary {
 		up.uplink.partition.setRefused(up.address, d.Err, conn.number)
 		up.uplink.onChange() // publishes may be waiting for the status
@@ -494,8 +502,8 @@ func (up *uplinkPublisher) detached(d endpoint.Detached) {
 	up.rejectLocked(up.pendingLocked(func(*pendingPublish) bool { return true }), refusal)
 }
 
-// rejectLocked fails messages with result. Those that were sent on an earlier link may have been stored, and get an
-// uncertain result instead.
+// rejectLocked fails messages with result. A message that was sent on an earlier link may have been stored, so it gets the ifSent
+// result of timeoutResults instead.
 func (up *uplinkPublisher) rejectLocked(all []*pendingPublish, result store.Result) {
 	var sent, others []*pendingPublish
 	for _, p := range all {
@@ -518,24 +526,25 @@ func resultOfDetach(err *amqp.Error) store.Result {
 	return store.Result{Kind: store.Rejected, Err: err}
 }
 
-// idleLimit returns how long the publisher may be unused. shared says that its address has a secondary publisher.
+// idleLimit returns how long the publisher may be unused before it is closed. shared says that the address has a secondary
+// publisher.
 func (up *uplinkPublisher) idleLimit(usual time.Duration, shared bool) time.Duration {
 	switch isTemporary := naming.TemporaryOwner(up.address) != ""; {
 	case isTemporary && up.secondary:
-		return idleTimeoutMany // its link would keep the address from being deleted
+		return idleTimeoutMany // the link would keep the address from being deleted
 	case shared && !up.secondary:
-		return math.MaxInt64 // it keeps the address's status for the other users
+		return math.MaxInt64 // the primary link maintains the address's status for the other users
 	}
 	return usual
 }
 
-// tick applies the timeouts, and closes the publisher if it has been idle. blocked says that publishes to the address
-// are waiting for admission, for example for its status.
+// tick applies the timeouts, and closes the publisher if it has been unused for the duration idle. blocked says that publishes to
+// the address are waiting for admission, for example for the address's status.
 func (up *uplinkPublisher) tick(now time.Time, disconnected, blocked bool, idle time.Duration) (closed bool) {
-	holdsUnsent := disconnected && up.uplink.holdsUnsent(up.address) // takes other locks
+	holdsUnsent := disconnected && up.uplink.holdsUnsent(up.address) // takes other locks, so call it before locking up.mu
 	up.mu.Lock()
 	defer up.mu.Unlock()
-	if up.link == nil && up.conn == nil && !blocked { // blocked publishes must get to see the refusal
+	if up.link == nil && up.conn == nil && !blocked { // blocked publishes must see the refusal first
 		up.invalidateStatus() // the interior router may accept the link by now
 	}
 	if up.busyLocked() {
@@ -543,7 +552,8 @@ func (up *uplinkPublisher) tick(now time.Time, disconnected, blocked bool, idle 
 			up.expireLocked(now, disconnected, holdsUnsent)
 			up.attachLocked(now)
 		} else if now.Sub(up.lastProgress) > requestTimeout {
-			// The link is attached but makes no progress. While outcomes arrive, queued messages may wait longer.
+			// The link is attached but makes no progress. As long as outcomes arrive, queued messages may wait beyond
+			// requestTimeout.
 			up.expireUnsentLocked(now)
 		}
 		return false
@@ -558,10 +568,11 @@ func (up *uplinkPublisher) tick(now time.Time, disconnected, blocked bool, idle 
 	return true
 }
 
-// expireUnsentLocked fails the messages that have waited too long for credit. Sent messages never time out: their
-// consumers may take any time.
+// expireUnsentLocked fails the messages that have waited too long for credit. Sent messages never time out, because consumers may
+// take arbitrarily long.
 func (up *uplinkPublisher) expireUnsentLocked(now time.Time) {
-	// While the interior router reports an outage, the edge admits no more messages, so those that wait here are bounded.
+	// While the interior router reports an outage, the edge admits no more messages, so the queue stays bounded even if messages
+	// wait indefinitely.
 	inOutage := store.IsOutage(up.uplink.partition.status(up.address).refusal)
 	var late []*pendingPublish
 	for _, p := range up.queue.All()[up.next:] {
@@ -576,12 +587,12 @@ func (up *uplinkPublisher) expireUnsentLocked(now time.Time) {
 // expireLocked fails the messages that have waited too long for a link.
 func (up *uplinkPublisher) expireLocked(now time.Time, disconnected, holdsUnsent bool) {
 	ifSent, ifUnsent := up.uplink.timeoutResults(up.address, disconnected)
-	// A message that was old when its link ended still gets the whole timeout to find a new link.
+	// The timeout also restarts when the link ends, so that an old message gets the whole requestTimeout to find a new link.
 	late := func(p *pendingPublish) bool {
 		return now.Sub(p.since) > requestTimeout && now.Sub(up.lostAt) > requestTimeout
 	}
-	// A message that must be counted stays queued until counting succeeds, so that its loss is always reported.
-	// CountPartitioned comes last, because it counts the message.
+	// A message that must be counted stays queued until CountPartitioned succeeds, so that the loss is always reported.
+	// CountPartitioned comes last, because counting is a side effect.
 	due := func(p *pendingPublish, f timeoutResult) bool {
 		isHeld := holdsUnsent && !p.sent && p.Wait == store.WaitForRecovery
 		hasTimedOut := late(p) || (f.now && !isHeld)
@@ -591,8 +602,8 @@ func (up *uplinkPublisher) expireLocked(now time.Time, disconnected, holdsUnsent
 	up.completeLocked(up.pendingLocked(func(p *pendingPublish) bool { return !p.sent && due(p, ifUnsent) }), ifUnsent.Result)
 }
 
-// Abandon passes on to the interior router that the publisher of a message has settled it. It has no effect on a message that
-// is sent as a largePublish. The result store.Unmatched ends the uplink's part of the delivery without adding an outcome.
+// Abandon tells the interior router that the publisher of a message has settled the message. Abandon has no effect on a
+// largePublish. The result store.Unmatched ends the uplink's part of the delivery without adding an outcome.
 func (u *Uplink) Abandon(address, user string, receipt store.Receipt, how delivery.Abandonment) {
 	u.mu.Lock()
 	// The secondary publisher takes precedence, as in publisherFor.
@@ -606,8 +617,8 @@ func (u *Uplink) Abandon(address, user string, receipt store.Receipt, how delive
 	for i, p := range up.queue.All() {
 		if p.Receipt == receipt && !p.completed {
 			p.abandoned = how
-			// A sent message is settled on the link. If that fails, its outcome or its loss is on the way. An unsent
-			// message is dropped only if it was canceled. Otherwise sendLocked settles it after sending it.
+			// A sent message is settled on the link. If that fails, the outcome or the loss of the link is about to be reported.
+			// An unsent message is dropped only if it was canceled. Otherwise sendLocked sends and then settles the message.
 			if sent := up.link != nil && i < up.next; sent || how == delivery.Canceled {
 				if !sent || up.forgetLocked(p) {
 					up.completeLocked([]*pendingPublish{p}, store.Result{Kind: store.Unmatched})

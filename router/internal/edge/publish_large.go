@@ -12,9 +12,9 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// largePublish sends one large message to the interior router, on its own link and session so that it does not block
-// others. Package publisher holds back the publisher's later messages to the address meanwhile. The tail can be read only
-// once, so the message is retried only if sending has not begun.
+// largePublish sends one large message to the interior router, on a separate link and session so that other messages are not
+// blocked. Meanwhile, package publisher delays the publisher's later messages to the address. The tail can be read only once, so
+// the message is retried only if sending has not begun.
 type largePublish struct {
 	store.Publish
 	uplink *Uplink
@@ -31,14 +31,14 @@ type largePublish struct {
 
 func (u *Uplink) publishLarge(p store.Publish) {
 	x := &largePublish{Publish: p, uplink: u, since: time.Now()}
-	u.lockPublisher(p.Address).mu.Unlock() // keeps the publisher, and with it the address's status, from expiring
+	u.lockPublisher(p.Address).mu.Unlock() // keeps the primary publisher, and so the address's status, from expiring
 	u.mu.Lock()
 	u.large[x] = struct{}{}
 	u.mu.Unlock()
 	x.attach()
 }
 
-// maxDedupKeyBytes is more than withDedupKey adds to a message.
+// maxDedupKeyBytes is an upper bound on the bytes that withDedupKey adds to a message.
 const maxDedupKeyBytes = 256
 
 // attach implements uplinkUser.
@@ -68,7 +68,7 @@ func (lp *largePublish) attach() {
 func (lp *largePublish) credit(conn *uplinkConn, l *endpoint.Sender) {
 	u := lp.uplink
 	u.mu.Lock()
-	// A message that has begun cannot be retried, so it must not begin on a connection that is about to close.
+	// A message cannot be retried once sending has begun, so do not begin on a connection that is about to close.
 	if lp.begun || lp.done || l.Credit() == 0 || conn.quiescing.Load() {
 		u.mu.Unlock()
 		return
@@ -122,11 +122,11 @@ func (lp *largePublish) outcome(o *endpoint.Outcome) {
 		lp.end(nil)
 		return
 	case o.Aborted:
-		// The publisher did not abort it, so it outgrew the link's max-message-size.
+		// The publisher did not abort the message, so the message must have exceeded the link's max-message-size.
 		result = store.Result{Kind: store.Rejected,
 			Err: amqp.Errorf(amqp.ErrCondMessageSizeExceeded, "the message is larger than the interior router accepts")}
 	default:
-		// The link has ended. Its detach follows, and has the reason.
+		// The link has ended. A call of detached follows, with the reason.
 		return
 	}
 	lp.end(&result)
@@ -155,7 +155,7 @@ func (lp *largePublish) detached(d endpoint.Detached) {
 var errTransferInterrupted = &amqp.Error{Condition: amqp.ErrCondIllegalState, Info: errDisconnected.Info,
 	Description: "the connection to the interior router was lost during the transfer; send the message again"}
 
-// rulesOutDelivery reports whether the error of a detach, which may be nil, says that no one has the link's message.
+// rulesOutDelivery reports whether the error of a detach proves that the link's message was not delivered. err may be nil.
 func rulesOutDelivery(err *amqp.Error) bool {
 	isTooLarge := err != nil && err.Condition == amqp.ErrCondMessageSizeExceeded
 	return isTooLarge || isAddressGone(err)
@@ -177,9 +177,8 @@ func (lp *largePublish) tick(now time.Time, disconnected bool) {
 	case linked:
 		// The link may still get credit.
 	case late || (ifUnsent.now && !isHeld):
-		// There is no link. unseen is the result for a message that no interior router has received.
-		// If local clients may be its only receivers, it is first counted as a gap for durable subscriptions.
-		// If it cannot be counted yet, a later tick tries again.
+		// There is no link, and no interior router has received the message. If local clients may be the only receivers, first
+		// count the message as a gap for durable subscriptions. If counting fails, a later tick retries.
 		if !ifUnsent.count || u.CountPartitioned(lp.Address) {
 			lp.end(&ifUnsent.Result)
 		}
@@ -188,7 +187,7 @@ func (lp *largePublish) tick(now time.Time, disconnected bool) {
 	}
 }
 
-// end reports result, unless it is nil, and detaches the link.
+// end detaches the link, and reports result unless result is nil.
 func (lp *largePublish) end(result *store.Result) {
 	u := lp.uplink
 	u.mu.Lock()
@@ -202,7 +201,7 @@ func (lp *largePublish) end(result *store.Result) {
 		return
 	}
 	if !begun {
-		lp.Tail.Close() // otherwise the feed may be reading it, and closes it
+		lp.Tail.Close() // otherwise the feed may be reading the tail, and will close it
 	}
 	if link != nil {
 		link.Detach(true, nil)

@@ -13,9 +13,9 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// An edge router does not hold the list of auto-created queues. It asks the interior router before it attaches a
-// receiver, or a publisher that expects a queue or a topic. The interior router also notifies the edge when an address
-// that its clients receive from becomes a queue.
+// An edge router does not hold the list of auto-created queues. So the edge asks the interior router before attaching a receiver,
+// or a publisher that expects a queue or a topic. The interior router also notifies the edge when an address that the edge's
+// clients receive from becomes a queue.
 
 // queueLookups holds the ResolveQueue calls of an edge router that wait for the interior router.
 type queueLookups struct {
@@ -31,7 +31,8 @@ type queueLookup struct {
 	done     func(queue bool, err *amqp.Error)
 }
 
-// ResolveQueue asks the interior router. Without one, topics must keep working, so only creation waits.
+// ResolveQueue implements store.Store by asking the interior router. Topics must keep working without an interior router, so only
+// a request with AutoCreate waits for a connection.
 func (u *Uplink) ResolveQueue(r store.QueueRequest, done func(bool, *amqp.Error)) bool {
 	switch {
 	case r.AutoCreate:
@@ -95,11 +96,11 @@ func (q *queueLookups) complete(address string, status wire.QueueStatus) {
 		refusal = wire.DecodeRefusal(status.Refusal)
 	}
 	q.mu.Lock()
-	// An existing queue answers every lookup. Otherwise a request for creation needs the answer for its own user.
+	// An existing queue answers every lookup. Otherwise a request for creation needs the status for the same creator.
 	answered := q.removeLocked(address, func(l queueLookup) bool { return status.Queue || l.creator == "" || l.creator == status.Creator })
 	if refusal != nil {
 		delete(q.unsent, address)
-		q.resendLocked(address) // another user may have the quota that this one lacks
+		q.resendLocked(address) // another user may have the quota that status.Creator lacks
 	}
 	q.mu.Unlock()
 	for _, l := range answered {
@@ -107,7 +108,7 @@ func (q *queueLookups) complete(address string, status wire.QueueStatus) {
 	}
 }
 
-// expire fails the overdue lookups that require a queue, and treats the addresses of the others as topics.
+// expire fails the overdue lookups that require a queue. The other overdue lookups treat the address as a topic.
 func (q *queueLookups) expire(now time.Time) {
 	var overdue []queueLookup
 	q.mu.Lock()
@@ -121,7 +122,8 @@ func (q *queueLookups) expire(now time.Time) {
 }
 
 func (l queueLookup) finish(queue bool, err *amqp.Error) {
-	// A failure to create the queue concerns only a lookup that has asked for that. An outage leaves the answer open.
+	// A failure to create the queue concerns only a lookup that requested creation. An outage also fails a lookup that requires a
+	// queue, because the address's type remains unknown.
 	isConcerned := l.creator != "" || (l.required && store.IsOutage(err))
 	if !isConcerned {
 		err = nil

@@ -2,15 +2,15 @@ package edge
 
 // State persists what an edge needs while it is disconnected. No method blocks.
 type State interface {
-	// Policies returns the last document given to SetPolicies, or nil. An edge without one cannot tell topics from
-	// queues, so it rejects publishes to both while it is disconnected.
+	// Policies returns the last document given to SetPolicies, or nil. An edge without policies cannot distinguish topics from
+	// queues, so while disconnected it rejects publishes to both.
 	Policies() []byte
 	SetPolicies(document []byte) error
 	// Durable returns the last value given to SetDurable for the address.
 	Durable(address string) bool
 	SetDurable(address string, durable bool)
-	// CountPartitioned is store.Store.CountPartitioned. The function given to OnChange is called when it may succeed
-	// for more addresses.
+	// CountPartitioned is store.Store.CountPartitioned. The function given to OnChange is called when CountPartitioned may
+	// succeed for more addresses.
 	CountPartitioned(address string) bool
 	OnChange(func())
 	// Report sends the counts of CountPartitioned to the cluster. It is called periodically while the edge is
@@ -18,7 +18,7 @@ type State interface {
 	Report()
 }
 
-// SetState gives an edge its persistent state and loads the policies from it. Call it before Run.
+// SetState sets the edge's persistent state, and loads the policies from s. SetState must be called before Run.
 func (u *Uplink) SetState(s State) error {
 	document := s.Policies()
 	u.state = s

@@ -14,9 +14,9 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// subscription proxies a client's receiver on a durable subscription, a queue or an anycast address. It has its own
-// link and session to the interior router. After a failover it attaches again. Its unsettled deliveries do not
-// survive that: they are taken back from the client, and the store delivers them again (G4).
+// subscription proxies a client's receiver on a durable subscription, a queue or an anycast address. Each subscription has a
+// separate link and session to the interior router, and reattaches after a failover. Unsettled deliveries do not survive a
+// failover: the edge revokes them from the client, and the store redelivers the messages (G4).
 type subscription struct {
 	uplink    *Uplink
 	request   store.SubscribeRequest
@@ -26,20 +26,20 @@ type subscription struct {
 
 	mu              sync.Mutex
 	previous        *subscription      // an earlier link on the same subscription that must end first; may be nil
-	conn            *uplinkConn        // the connection of the link, attached or not; may be nil
+	conn            *uplinkConn        // the link's connection, set when the attach is sent; may be nil
 	link            *endpoint.Receiver // nil until attached
-	unanswered      *endpoint.Receiver // the link while its attach has no response
+	unanswered      *endpoint.Receiver // the link while the attach response is outstanding
 	earlierLink     string             // see store.SubscribeRequest.EarlierLink
 	attached        bool               // consumer.Attached has been called
 	shared          bool               // the interior router has reported that the subscription is shared
-	takeoverPending bool               // another local link arrived before the first attach response; see stolen
+	takeoverPending bool               // Another local link arrived before the first attach response; see handleTakeover.
 	delivered       uint64             // deliveries given to the consumer
 	allowed         uint64             // the value that delivered may reach with the client's credit
 	drain           bool
 	received        uint64                         // deliveries processed on this link, including any still arriving
-	requested       uint64                         // the limit that the client gave; a drain lowers only allowed
+	requested       uint64                         // allowed as the client set it; a drain lowers only allowed
 	drainPending    bool                           // the drain completes once the arrived deliveries are processed
-	open            map[store.Handle]*openDelivery // undecided, or with an uncommitted outcome
+	open            map[store.Handle]*openDelivery // deliveries without an outcome, or with an uncommitted outcome
 	refs            map[endpoint.DeliveryRef]store.Handle
 	gaps            clientGaps
 	ending          *store.DetachInfo // set once the client's link has ended
@@ -55,7 +55,7 @@ type openDelivery struct {
 	decided bool // the client's outcome has been sent, and is not committed yet
 }
 
-// Subscribe implements store.Store. It attaches to the interior router now, or when there is one.
+// Subscribe implements store.Store. The subscription attaches to the interior router now, or as soon as the edge is connected.
 func (u *Uplink) Subscribe(r store.SubscribeRequest, c store.Consumer) store.Subscription {
 	x := &subscription{uplink: u, request: r, consumer: c, since: time.Now(),
 		open: map[store.Handle]*openDelivery{}, refs: map[endpoint.DeliveryRef]store.Handle{}}
@@ -118,7 +118,7 @@ func (sub *subscription) attach() {
 // propBacklog is the size of the backlog in the attach response.
 const propBacklog amqp.Symbol = "posthouse:backlog-messages"
 
-// accepted handles the attach response. The first one answers the client's attach.
+// accepted handles the interior router's attach response. The first response also answers the client's attach.
 func (sub *subscription) accepted(l *endpoint.Receiver) {
 	response := l.Remote()
 	properties := maps.Clone(response.Properties) // for the client
@@ -141,7 +141,7 @@ func (sub *subscription) accepted(l *endpoint.Receiver) {
 	takeoverPending := sub.takeoverPending
 	sub.mu.Unlock()
 	if ending != nil {
-		// The client's link ended while there was no link to detach. The interior router learns of it now.
+		// The client's link ended while there was no link to the interior router, so pass the detach on now.
 		sub.detachLink(l, *ending)
 		return
 	}
@@ -151,7 +151,7 @@ func (sub *subscription) accepted(l *endpoint.Receiver) {
 		if response.Source != nil {
 			info.Source = *response.Source
 			if !sub.request.Queue {
-				// The address has a durable subscription now. The edge must know that even while it is disconnected.
+				// The address has a durable subscription now. Persist that, because the edge needs to know while disconnected.
 				for address := range model.Elements(info.Source.Address) {
 					sub.uplink.state.SetDurable(address, true)
 				}
@@ -162,10 +162,10 @@ func (sub *subscription) accepted(l *endpoint.Receiver) {
 			sub.resolveTakeover()
 		}
 	}
-	// After a new attach, a link on a queue or a shared subscription passes its current state to the client.
+	// After reattaching to a queue or a shared subscription, pass the current state to the client.
 	competes := sub.request.Competes() || response.Properties[wire.PropShared] == true
 	if backlog, ok := response.Properties[propBacklog].(uint64); ok && !first && competes {
-		sub.consumer.State(store.SubscriptionState{Backlog: backlog, Properties: properties}) // it may now stand by
+		sub.consumer.State(store.SubscriptionState{Backlog: backlog, Properties: properties}) // The consumer may have become a standby.
 	}
 	sub.mu.Lock()
 	defer sub.mu.Unlock()
@@ -183,8 +183,8 @@ func (sub *subscription) Credit(seen uint64, n uint32, drain bool) {
 	sub.creditLocked()
 }
 
-// creditLocked passes the client's credit and drain request on to the link to the interior router. It calls Drained in
-// a goroutine, because store.Consumer forbids calls from within a Subscription method such as Credit.
+// creditLocked passes the client's credit and drain request on to the link to the interior router. Drained is called on a new
+// goroutine, because store.Consumer forbids calls from within a Subscription method such as Credit.
 func (sub *subscription) creditLocked() {
 	if sub.attached && sub.link == nil && sub.drain { // nothing can arrive without a link
 		sub.allowed = sub.delivered
@@ -194,24 +194,25 @@ func (sub *subscription) creditLocked() {
 	if sub.link == nil || !sub.attached {
 		return
 	}
-	// The link gets the client's remaining credit, unless the client lags in reading or the edge is about to move.
+	// The link gets the client's remaining credit, unless the client reads too slowly (subscription_memory.go) or the edge is
+	// about to switch routers.
 	var credit int64
 	paused := sub.unwritten.paused.Load() && sub.allowed > sub.delivered
 	if sub.allowed > sub.delivered && !paused && !sub.conn.finishing.Load() {
 		credit = int64(sub.allowed - sub.delivered)
 	}
-	// Link credit counts from the last delivery that has arrived, so subtract those that are not processed yet.
+	// Link credit counts from the last delivery that has arrived, so subtract the deliveries that are not processed yet.
 	ahead := int64(sub.link.Deliveries()) - int64(sub.received)
 	sub.link.SetCredit(uint32(max(credit-ahead, 0)), nil)
 	switch {
 	case paused: // a drain continues when the credit is restored
 	case !sub.drain || sub.link.Drain(nil):
-		// No drain is requested, or the interior router has been asked and its answer will call drained.
+		// Either no drain is requested, or the drain has gone to the interior router, whose answer will call drained.
 	case ahead > 0:
-		// Deliveries that have arrived use up the credit. The client must get them before the drain completes.
+		// Deliveries that have already arrived use up the credit, and must reach the client before the drain completes.
 		sub.drainPending = true
 	default:
-		// The link has no credit to drain: the credit is used up, the edge is about to move, or the link has ended.
+		// The link has no credit to drain: the credit is used up, the edge is about to switch routers, or the link has ended.
 		go sub.consumer.Drained(sub.requested)
 	}
 }
@@ -221,12 +222,12 @@ func (sub *subscription) drained() {
 	sub.mu.Lock()
 	if sub.unwritten.paused.Load() && sub.allowed > sub.delivered {
 		sub.mu.Unlock()
-		return // the credit was withdrawn, not used up; the drain continues when it is restored
+		return // the credit was withdrawn, not used up; the drain continues after the pause
 	}
 	hasNewCredit := sub.link != nil && sub.link.Credit() > 0
 	if hasNewCredit {
 		sub.mu.Unlock()
-		return // the client sent another request when it got the last delivery; that request gets its own answer
+		return // The client sent another request on receiving the last delivery, and that request gets a separate answer.
 	}
 	sub.allowed = sub.delivered
 	sub.drain = false
@@ -241,7 +242,7 @@ func (sub *subscription) deliver(d *endpoint.Delivery) {
 	if d.Stream != nil {
 		tap := d.Stream.Tap(int64(len(m.Payload)), delivery.StreamBuffer)
 		if tap == nil {
-			return // already aborted, so it uses none of the client's credit
+			return // an aborted message uses none of the client's credit
 		}
 		m.Tail = streamTail{tap}
 	}
@@ -249,7 +250,7 @@ func (sub *subscription) deliver(d *endpoint.Delivery) {
 	if sub.closed || sub.ending != nil || sub.conn.quiescing.Load() {
 		sub.mu.Unlock()
 		m.Discard()
-		return // the pending detach or close returns it
+		return // the pending detach or close returns the message to the store
 	}
 	if d.Stream != nil {
 		d.Stream.SetData(d.Ref)
@@ -288,12 +289,12 @@ type streamTail struct{ *endpoint.Tap }
 // Written does nothing: the bytes are accounted for on the uplink connection.
 func (streamTail) Written(int) {}
 
-// aborted handles an aborted large message. given says that the client had received its head.
+// aborted handles an aborted large message. given says that the client has received the message's head.
 func (sub *subscription) aborted(ref endpoint.DeliveryRef, given bool) {
 	sub.mu.Lock()
 	defer sub.mu.Unlock()
 	if given {
-		// The link does not count an aborted delivery, so received must not count it either.
+		// The link does not count an aborted delivery, so sub.received must not either.
 		sub.received--
 	}
 	if h, ok := sub.refs[ref]; ok {
@@ -330,7 +331,8 @@ func (sub *subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
 	}
 }
 
-// LateOutcome implements store.Subscription. The delivery was lost with an earlier link, so it cannot be accepted.
+// LateOutcome implements store.Subscription. The delivery was lost with an earlier link, so the outcome cannot be applied, and
+// only shows that the client is making progress.
 func (sub *subscription) LateOutcome(h store.Handle, _ amqp.DeliveryState) { sub.Extend(h) }
 
 // Extend implements store.Subscription.
@@ -342,18 +344,19 @@ func (sub *subscription) Extend(h store.Handle) {
 	case d != nil:
 		sub.link.Settle(d.ref, amqp.Received{}, nil)
 	default:
-		// The link does not know the delivery, so a flow says that the client is still at work.
+		// The current link does not know the delivery, so report in a flow that the client is still making progress.
 		sub.link.SetFlowProperties(map[amqp.Symbol]any{wire.PropEdgeLateOutcome: true}, nil)
 	}
 }
 
-// Oversized leaves the message to other links. The interior router normally does that itself: it knows the limit.
+// Oversized implements store.Subscription by leaving the message to other links. This is rarely needed, because the interior
+// router knows the link's max-message-size.
 func (sub *subscription) Oversized(h store.Handle, _, _ uint64) {
 	sub.Unseen(h)
 	sub.Outcome(h, amqp.Modified{UndeliverableHere: true})
 }
 
-// settled handles a settlement by the interior router: it has no state if the client's outcome is committed.
+// settled handles a settlement by the interior router. state is nil if the client's outcome is committed.
 func (sub *subscription) settled(ref endpoint.DeliveryRef, state amqp.DeliveryState) {
 	sub.mu.Lock()
 	h, ok := sub.refs[ref]
@@ -369,7 +372,7 @@ func (sub *subscription) settled(ref endpoint.DeliveryRef, state amqp.DeliverySt
 	case !d.decided:
 		sub.consumer.Overdue([]store.Handle{h}) // the interior router has revoked the delivery
 	case state != nil:
-		// The client has decided, but the interior router could not confirm that its outcome is committed.
+		// The client has sent an outcome, but the interior router could not confirm that the outcome is committed.
 		sub.consumer.Unconfirmed([]store.Handle{h})
 	default:
 		sub.consumer.Settled([]store.Handle{h})

@@ -9,21 +9,25 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// A client may detach, and another link may take over its subscription, while the edge has no connection. The interior
-// router must learn of these events in order, so each subscription waits for its predecessors to end before it
-// attaches.
+// While the edge has no connection, a client may detach, and another link may take over the same durable subscription. The
+// interior router must learn of these events in order. So the local links on a durable subscription form a chain: Uplink.holders
+// has the newest link (the holder), and subscription.previous points to each link's predecessor. A link attaches only after its
+// predecessors have ended.
+//
+// For example, during an outage link A closes, which deletes the subscription, and link B attaches with the same name. After
+// reconnecting, the edge attaches and closes A, and only then attaches B. In the opposite order, A would delete B's subscription.
 
-// register adds x, and returns the subscription that it takes over from, if any. A lookup takes over only from a link
-// that has ended.
+// register adds x, and returns the link that x takes over from, if any. A lookup (store.SubscribeRequest.Lookup) takes over only
+// from a link that has ended.
 func (u *Uplink) register(x *subscription) (before *subscription) {
 	id := wire.SubscriptionID(&x.request)
 	u.mu.Lock()
 	before = u.holders[id]
 	u.mu.Unlock()
-	// A competing link shares the subscription, and never takes it over. Any other link takes it from a holder that has
-	// ended. It steals it from a live holder only if it is neither a lookup nor misaddressed, and its client is still there.
+	// A competing link shares the subscription, and never takes over. Any other link takes over from a holder that has ended. x
+	// steals the subscription from a live holder only if x is not a lookup, has the holder's address, and still has a client.
 	//
-	// isEnding takes the holder's lock, which comes before the uplink's, so u.mu is not held here.
+	// isEnding takes subscription.mu, which comes before Uplink.mu, so u.mu is not held here.
 	steals := before != nil && !x.request.Lookup && !x.hasOtherAddressThan(before) && !x.request.ClientHasLeft()
 	takesOver := !x.request.Competes() && (before == nil || steals || before.isEnding())
 	u.mu.Lock()
@@ -38,8 +42,8 @@ func (u *Uplink) register(x *subscription) (before *subscription) {
 	return before
 }
 
-// hasOtherAddressThan reports whether sub uses the posthouse:subscription name of an attached link with another address. The
-// interior router may refuse sub, so sub must not steal the subscription from that link.
+// hasOtherAddressThan reports whether sub has the same posthouse:subscription name as holder, but another address. The interior
+// router may refuse sub, so sub must not steal the subscription from holder.
 func (sub *subscription) hasOtherAddressThan(holder *subscription) bool {
 	_, named := sub.request.Properties[wire.PropSubscription]
 	return named && holder.request.Source != nil && holder.request.Source.Address != sub.request.Source.Address
@@ -59,12 +63,14 @@ func (sub *subscription) noteSharing(properties map[amqp.Symbol]any) {
 	sub.shared = sub.shared || properties[wire.PropShared] == true
 }
 
-// handleTakeover ends a link because another local link has taken over its subscription, unless the two can share it.
+// handleTakeover ends sub because another local link has taken over the subscription, unless the two links can share the
+// subscription.
 func (sub *subscription) handleTakeover() {
 	sub.mu.Lock()
 	live := sub.ending == nil && !sub.closed
 	attached := sub.attached
-	// An operator may have shared a named subscription. Only the attach response shows that, so resolveTakeover decides.
+	// An operator may have made a named subscription shared. Only the attach response shows that, so the takeover stays pending
+	// until resolveTakeover.
 	sub.takeoverPending = !attached && sub.request.Properties[wire.PropSubscription] != nil
 	stays := sub.shared || sub.takeoverPending
 	sub.mu.Unlock()
@@ -82,7 +88,8 @@ func (sub *subscription) handleTakeover() {
 	}()
 }
 
-// resolveTakeover ends a contested link that has turned out to be exclusive. If it is shared, its successors attach beside it.
+// resolveTakeover resolves a pending takeover after the attach response. If the subscription is exclusive, sub ends. If the
+// subscription is shared, the successors attach alongside sub.
 func (sub *subscription) resolveTakeover() {
 	sub.handleTakeover()
 	u := sub.uplink
@@ -97,7 +104,7 @@ func (sub *subscription) resolveTakeover() {
 	}
 }
 
-// awaitsPrevious reports whether any exclusive predecessor has not ended yet. They can end in any order.
+// awaitsPrevious reports whether any exclusive predecessor has not ended yet. Predecessors can end in any order.
 func (sub *subscription) awaitsPrevious() bool {
 	sub.mu.Lock()
 	before := sub.previous
@@ -133,7 +140,7 @@ func (sub *subscription) predecessors() (all []*subscription) {
 	}
 }
 
-// Detach implements store.Subscription. It detaches the link to the interior router in the same way as the client's.
+// Detach implements store.Subscription. The link to the interior router is detached in the same way as the client's link.
 func (sub *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 	sub.mu.Lock()
 	if sub.ending != nil || sub.closed {
@@ -145,14 +152,15 @@ func (sub *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 	sub.done = done
 	sub.endedAt = time.Now()
 	link := sub.link
-	// The interior router must learn at once that the client has left, or an unanswered attach could still take the subscription
-	// over. But a removal needs a link that has attached, if the subscription is shared or the client has been using it.
+	// Detach even a link whose attach is unanswered, because that attach could otherwise take over the subscription after the
+	// client has left. The exception is a close that may delete the subscription. If the subscription is shared or the client has
+	// been using it, such a close needs a fully attached link.
 	needsAttachedLink := (sub.request.Shared || sub.attached) && !sub.nothingToReportLocked()
 	if link == nil && !needsAttachedLink {
 		link = sub.unanswered
 	}
 	needless := sub.conn == nil && sub.nothingToReportLocked()
-	// If there is no link and the detach is needed, accepted sends it on the next link, or tick ends the wait.
+	// If there is no link but the detach is needed, accepted sends the detach on the next link, or tick times out.
 	sub.mu.Unlock()
 	switch {
 	case link != nil:
@@ -165,8 +173,8 @@ func (sub *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 // nothingToReportLocked reports whether an ending subscription without a link can end without contacting an interior
 // router.
 func (sub *subscription) nothingToReportLocked() bool {
-	// Only a deliberate close deletes a subscription, and an interior router must carry that out. Any other end of the
-	// link is implied by the lost connection.
+	// Only a deliberate close deletes a subscription, and only an interior router can perform the deletion. Any other end of the
+	// link needs no report, because the interior router infers that end from the lost connection.
 	closes := sub.ending.Closed && !sub.ending.Abnormal
 	deletable := !sub.request.Competes() || (sub.request.Shared && !sub.request.Volatile)
 	return !closes || !deletable
@@ -191,8 +199,8 @@ func (sub *subscription) ParentEnded(e store.EndEvent) {
 	}
 }
 
-// sendEnded reports the end of a subscriber's session or connection. Without a connection it sends nothing: an interior
-// router that has lost the edge assumes that all its clients are gone.
+// sendEnded reports the end of a subscriber's session or connection. Nothing is sent without a connection, because an interior
+// router that has lost the edge assumes that all of the edge's clients are gone.
 func (u *Uplink) sendEnded(id wire.Digest, e store.EndEvent) {
 	u.mu.Lock()
 	if u.conn.Load() != nil {
@@ -202,9 +210,9 @@ func (u *Uplink) sendEnded(id wire.Digest, e store.EndEvent) {
 	u.flush(nil)
 }
 
-// confirmTakeover reports whether err refuses a takeover that the client still wants. The next attach may then displace the
-// link that err names. The refused attach may be old: it can wait for a quorum, or in a frozen edge, while its client attaches
-// elsewhere (G16).
+// confirmTakeover reports whether err refuses a takeover that the client still wants. If so, the next attach may displace the
+// link that err names. The confirmation is needed because the refused attach may be old: an attach can wait for a quorum, or in a
+// frozen edge, while the client attaches elsewhere (G16).
 func (sub *subscription) confirmTakeover(err *amqp.Error) bool {
 	if err == nil {
 		return false
@@ -221,7 +229,7 @@ func (sub *subscription) confirmTakeover(err *amqp.Error) bool {
 
 // detached handles the end of the link to the interior router.
 func (sub *subscription) detached(d endpoint.Detached) {
-	if d.Lost && sub.request.Browse && !sub.isEnding() { // another link would start at the first message again
+	if d.Lost && sub.request.Browse && !sub.isEnding() { // a new link would browse from the first message again
 		d = endpoint.Detached{Err: amqp.Errorf(amqp.ErrCondDetachForced, "the edge has lost its interior router; browse again")}
 		sub.end(d)
 	}
@@ -234,7 +242,7 @@ func (sub *subscription) detached(d endpoint.Detached) {
 	clear(sub.refs)
 	var answered, revoked []store.Handle
 	for h, o := range sub.open {
-		// The store delivers it again, unless the interior router has read the outcome.
+		// The store redelivers the message, unless the interior router has read the outcome.
 		if o.decided {
 			answered = append(answered, h)
 		} else {
@@ -242,22 +250,23 @@ func (sub *subscription) detached(d endpoint.Detached) {
 		}
 	}
 	clear(sub.open)
-	// A link that the client has ended attaches again only to pass on a close that may delete the subscription.
-	reattach := d.Lost && (sub.ending == nil || !sub.nothingToReportLocked()) // attach again at the next interior router
+	// If the client has ended its link, reattach only to pass on a close that may delete the subscription.
+	reattach := d.Lost && (sub.ending == nil || !sub.nothingToReportLocked()) // at the next interior router
 	closed := sub.closed
 	sub.mu.Unlock()
 	if !closed && len(answered) > 0 {
 		sub.consumer.Unconfirmed(answered)
 	}
-	// Overdue takes the deliveries back from the client, whose link stays attached.
+	// Overdue revokes the deliveries from the client, whose link stays attached. Otherwise two consumers would process the same
+	// messages.
 	if !closed && reattach && len(revoked) > 0 {
-		sub.consumer.Overdue(revoked) // otherwise two consumers would process them
+		sub.consumer.Overdue(revoked)
 	}
 	if takesOver {
 		sub.attach()
 	} else if !closed && !reattach {
 		if d.Lost {
-			d.Err = nil // the client has detached and nothing is pending, so the uplink's failure does not concern it
+			d.Err = nil // The client has detached and nothing is pending, so the uplink's failure does not concern the client.
 		}
 		sub.end(d)
 	}
@@ -286,25 +295,25 @@ func (sub *subscription) end(d endpoint.Detached) {
 		delete(u.holders, id)
 		for _, y := range earlier {
 			if _, live := u.subs[y]; live {
-				u.holders[id] = y // the next link must still wait for it
+				u.holders[id] = y // the next link must still wait for y
 				break
 			}
 		}
 	}
 	u.mu.Unlock()
 	if next != nil && next != sub {
-		// The successor may be waiting for this link. It attaches last, after the end has been reported.
+		// The successor may be waiting for this link. Attach the successor last, after the end has been reported.
 		defer next.attach()
 	}
-	// The client's session or connection has ended too. ParentEnded has left that report until after the detach.
+	// The client's session or connection has ended too. ParentEnded has deferred that report until after the detach.
 	if parentEnded != 0 && !d.Lost {
 		u.sendEnded(id, parentEnded)
 	}
 	err := d.Err
 	switch {
-	// done is set if Detach was called: the client has ended its link, or another local link has stolen it.
+	// done is set if Detach was called, because the client ended the link or another local link stole the subscription.
 	case done != nil && isAddressGone(err):
-		done(nil) // it was deleted, but the response was lost
+		done(nil) // the subscription was deleted, but the response was lost
 	case done != nil:
 		done(err)
 	case !attached:
@@ -321,7 +330,8 @@ func errOrDetachForced(err *amqp.Error) *amqp.Error {
 	return err
 }
 
-// Close frees the messages that were never sent. It must be called after Run has returned.
+// Close marks all subscriptions as closed, and returns the messages in localAnycast to their publishers, which frees the
+// messages. Close must be called after Run has returned.
 func (u *Uplink) Close() {
 	_, subs, _ := u.snapshot()
 	for _, x := range subs {
@@ -339,7 +349,7 @@ func (sub *subscription) tick(now time.Time) {
 	attachOverdue := !sub.attached && !sub.request.WaitsInOutage && now.Sub(sub.since) > requestTimeout
 	detachOverdue := sub.ending != nil && now.Sub(sub.endedAt) > requestTimeout
 	sub.mu.Unlock()
-	// An attached client that has not detached never times out: it keeps its link through any outage.
+	// A client whose link is attached never times out, and keeps the link through any outage.
 	if (attachOverdue || detachOverdue) && !connected {
 		sub.end(endpoint.Detached{Err: errDisconnected})
 		return

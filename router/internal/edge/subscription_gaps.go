@@ -5,12 +5,12 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// clientGaps remembers which drops the client has been told of, so that the next interior router does not report them
-// again. A report counts once its delivery has an outcome, which every delivery gets when the uplink is lost. Before
-// that, it may still turn out not to have reached the client. It is guarded by subscription.mu.
+// clientGaps remembers which gaps have been reported to the client, so that the next interior router does not repeat the reports.
+// A report counts only once the delivery that carries it has an outcome, because until then the delivery may turn out not to have
+// reached the client (see Unseen). Every delivery gets an outcome when the uplink is lost. subscription.mu guards clientGaps.
 type clientGaps struct {
 	reported         store.ReportedGaps
-	unsettledReports map[store.Handle]store.GapMark // the deliveries that have a report and no outcome
+	unsettledReports map[store.Handle]store.GapMark // the deliveries that carry a gap report and have no outcome yet
 }
 
 func (g *clientGaps) delivered(h store.Handle, tag []byte) {

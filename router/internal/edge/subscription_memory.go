@@ -7,19 +7,23 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// Pausing the uplink would stop all users, and a client's credit says nothing about bytes. So the edge withdraws the
-// credit of a subscription while too many of its messages wait for the client. They then wait at the interior router,
-// which charges the same user.
+// The edge must bound the memory that a slow receiver uses. Pausing the uplink would stop all users, and a client's credit counts
+// messages, not bytes. So the edge withdraws a subscription's credit while too many bytes wait for the client. Further messages
+// then wait at the interior router, which charges the same user.
+//
+// For example, with 384 MiB of message memory, a link pauses when 4 MiB (maxUnwritten) wait for the client. Once 12 MiB (1/32 of
+// the memory) wait on all links of a user together, each of that user's links pauses as soon as a single message waits on that
+// link.
 
 const (
-	// maxUnwritten is how many bytes may wait for one link.
+	// maxUnwritten is how many bytes may wait for the client of one link.
 	maxUnwritten = 4 << 20
-	// transitHeadroom is the part of the memory, in percent, that is left for the messages that are on their way when the
-	// credit is withdrawn.
+	// transitHeadroom is the percentage of the memory that is reserved for the messages that are in flight when the credit is
+	// withdrawn.
 	transitHeadroom = 20
 )
 
-// unwritten counts the messages that a subscription's client has not read yet.
+// unwritten counts the bytes of the messages that a subscription's client has not read yet.
 type unwritten struct {
 	budget *endpoint.Budget // of the client's user
 	ofUser *atomic.Int64    // the sum of bytes over the user's links
@@ -41,8 +45,8 @@ func (w *unwritten) add(n int) int64 {
 	return w.bytes.Add(int64(n))
 }
 
-// userHasLargeBacklog reports whether the user's receivers hold much. What it publishes must not count, because that memory may be
-// waiting for these receivers.
+// userHasLargeBacklog reports whether the user's receivers hold at least 1/32 of the message memory. The user's publishes must
+// not count, because they may be waiting for these same receivers.
 func (w *unwritten) userHasLargeBacklog() bool { return w.ofUser.Load() >= w.budget.Limit()/32 }
 
 func (w *unwritten) userIsLowOnMemory() bool {
@@ -51,8 +55,8 @@ func (w *unwritten) userIsLowOnMemory() bool {
 
 func (w *unwritten) mustPause() bool {
 	bytes := w.bytes.Load()
-	// A link pauses at its own bound. While its user lags, it pauses as soon as it holds anything, so that the user's
-	// other links keep receiving. If memory is short as well, all of the user's links pause.
+	// A link always pauses at maxUnwritten. While the user has a large backlog, a link pauses as soon as it holds any message, so
+	// that the user's other links keep receiving. If memory is low as well, all of the user's links pause.
 	return bytes >= maxUnwritten || (bytes > 0 && w.userHasLargeBacklog()) || w.userIsLowOnMemory()
 }
 
@@ -62,7 +66,7 @@ type heldMessage struct {
 	message atomic.Pointer[endpoint.Message] // nil once released
 }
 
-// hold charges a message to the client until the result is released. The caller holds no lock.
+// hold charges a message to the client until the returned heldMessage is released. The caller must hold no lock.
 func (sub *subscription) hold(m *endpoint.Message) *heldMessage {
 	held := &heldMessage{sub: sub}
 	held.message.Store(m.Retain())
@@ -70,7 +74,7 @@ func (sub *subscription) hold(m *endpoint.Message) *heldMessage {
 	w.budget.Hold(m)
 	w.add(len(m.Bytes()))
 	if !w.paused.Load() && w.userIsLowOnMemory() {
-		// Each of the user's other links could get a message too.
+		// Pause the user's other links now, because each could otherwise receive a message too.
 		_, all, _ := sub.uplink.snapshot()
 		for _, other := range all {
 			other.updatePause()
@@ -80,7 +84,7 @@ func (sub *subscription) hold(m *endpoint.Message) *heldMessage {
 	return held
 }
 
-// Release may be called with a connection's lock held.
+// Release frees the message and removes the charge. Release may be called with a connection's lock held.
 func (h *heldMessage) Release() {
 	m := h.message.Swap(nil)
 	if m == nil {
@@ -96,7 +100,7 @@ func (h *heldMessage) Release() {
 	}
 }
 
-// updatePause withdraws or restores the credit, if that is due.
+// updatePause withdraws or restores the credit, according to mustPause.
 func (sub *subscription) updatePause() {
 	w := &sub.unwritten
 	if w.mustPause() == w.paused.Load() {
@@ -104,7 +108,7 @@ func (sub *subscription) updatePause() {
 	}
 	sub.mu.Lock()
 	defer sub.mu.Unlock()
-	// The check above ran without the lock, and its result may be stale.
+	// Call mustPause again, because the check above ran without the lock and may be stale.
 	w.paused.Store(w.mustPause())
 	sub.creditLocked()
 }

@@ -7,9 +7,9 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// Lifetimes of temporary addresses across an uplink (3.5.10 to 3.5.13). One publisher link to the interior router
-// represents all links that local clients have to another router's address. In the other direction, the interior router
-// represents all links elsewhere to an address of this edge.
+// The lifetime of a temporary address depends on the links to the address (3.5.10 to 3.5.13), so those links must be tracked
+// across the uplink. One publisher link to the interior router represents all links that local clients have to another router's
+// temporary address. In the other direction, the interior router represents all remote links to a temporary address of this edge.
 
 // SetTemporaryLinked keeps a link to the interior router attached for as long as local clients have links to another router's
 // temporary address.
@@ -29,12 +29,12 @@ func isAddressGone(err *amqp.Error) bool {
 	return err != nil && (err.Condition == amqp.ErrCondNotFound || err.Condition == amqp.ErrCondResourceDeleted)
 }
 
-// key names the interior router in temporary.Registry. Each connection has its own, because during a switch both
-// report links.
+// key returns the name of the interior router in temporary.Registry. Each connection has a different key, because during a switch
+// both connections report links.
 func (uc *uplinkConn) key() string { return strconv.FormatUint(uc.number, 10) }
 
-// TemporaryDeleted implements forward.Upstream. connKey is a uplinkConn.key. If that connection is not active yet, the
-// update is sent when it is.
+// TemporaryDeleted implements forward.Upstream. connKey is an uplinkConn.key. If that connection is not active yet, the update is
+// sent on activation.
 func (u *Uplink) TemporaryDeleted(connKey, address string) {
 	u.mu.Lock()
 	if gone := u.deletedUpdates[connKey]; gone != nil { // otherwise the connection has closed

@@ -20,8 +20,8 @@ import (
 
 // Options holds the settings of an edge router, which attaches to one interior router and takes no part in routing.
 type Options struct {
-	// Uplinks are the host:port addresses of interior routers, in order of preference. The edge is connected to one at
-	// a time, and fails back to a preferred one.
+	// Uplinks are the host:port addresses of interior routers, in order of preference. The edge is connected to one router at a
+	// time, and fails back when a preferred router is available again.
 	Uplinks []string
 	// Incarnation must increase with each start of the node.
 	Incarnation uint64
@@ -44,7 +44,7 @@ type Config struct {
 	FinishTimeout time.Duration
 }
 
-// Policies are the address policies that an edge applies itself. Those without a comment are as in store.Store.
+// Policies are the address policies that an edge applies locally. The methods without a comment are as in store.Store.
 type Policies interface {
 	Unrouted(address string) store.Unrouted
 	EndToEnd(address string) bool
@@ -53,13 +53,13 @@ type Policies interface {
 	Distribution(address string) store.Distribution
 	Brokered(address string) store.BrokerMode
 	Deduplication(address string) store.Deduplication
-	// RejectsIsolated reports whether a disconnected edge rejects publishes to address, instead of delivering them only
-	// to its own clients.
+	// RejectsIsolated reports whether a disconnected edge rejects publishes to address, instead of delivering the messages only
+	// to local clients.
 	RejectsIsolated(address string) bool
 }
 
-// Uplink connects an edge router to the network. It implements store.Store, forward.Upstream and publisher.Uplink. The
-// lock of a publisher or a subscription is taken before the uplink's.
+// Uplink connects an edge router to the network. It implements store.Store, forward.Upstream and publisher.Uplink.
+// uplinkPublisher.mu and subscription.mu are taken before Uplink.mu.
 type Uplink struct {
 	cfg         Config
 	local       *wire.Local
@@ -73,8 +73,8 @@ type Uplink struct {
 	partition   partitionState
 	state       State
 	anycast     *localAnycast
-	hasPolicies atomic.Bool // the policies are the cluster's, although perhaps old
-	received    atomic.Bool // an interior router with a quorum has sent them since the start
+	hasPolicies atomic.Bool // the policies come from the cluster, but may be outdated
+	received    atomic.Bool // an interior router with a quorum has sent policies since the edge started
 	queues      queueLookups
 	wg          sync.WaitGroup // goroutines of connections and dials
 
@@ -112,8 +112,8 @@ func New(cfg Config) *Uplink {
 	return u
 }
 
-// SendPacket queues a copy of a waypoint packet for another node. It returns false if there is no connection or the
-// queue is full. An edge sends only administrative requests, so all groups share one link.
+// SendPacket queues a copy of a waypoint packet for another node. It returns false if there is no connection or the queue is
+// full. An edge sends only administrative requests, so all Raft groups share one link.
 func (u *Uplink) SendPacket(to string, content []byte) bool {
 	a := u.conn.Load()
 	if a == nil {
@@ -134,9 +134,9 @@ func (u *Uplink) view() *wire.NetworkView {
 	return &wire.NetworkView{}
 }
 
-// setPolicies applies a policy document, which is empty in a network without a store. A partitioned interior router may
-// have old policies, or only those of its configuration file, so the edge uses them only if it has no others and never
-// persists them.
+// setPolicies applies a policy document, which is empty in a network without a store. current is false if the interior router is
+// partitioned. Such a router may have old policies, or only the policies from its configuration file. The edge never persists
+// such a document, and uses it only in the absence of the cluster's policies.
 func (u *Uplink) setPolicies(document []byte, current bool) error {
 	if len(document) == 0 {
 		u.received.Store(true)
@@ -144,7 +144,7 @@ func (u *Uplink) setPolicies(document []byte, current bool) error {
 		return nil
 	}
 	if !current && u.hasPolicies.Load() && u.policies.Load() != nil {
-		// The edge has the cluster's policies, which may be newer than those of this partitioned router.
+		// The edge already has the cluster's policies, which may be newer than this partitioned router's policies.
 		return nil
 	}
 	p, err := u.cfg.DecodePolicies(document)
@@ -163,11 +163,11 @@ func (u *Uplink) setPolicies(document []byte, current bool) error {
 	return u.state.SetPolicies(document)
 }
 
-// activate makes a connection the current one, and moves all publishers and subscriptions to it.
+// activate makes a the active connection, and attaches all publishers and subscriptions on that connection.
 func (u *Uplink) activate(a *uplinkConn) {
 	u.local.Logger.Info("connected to interior router", "node", a.name, "address", a.address)
 	u.mu.Lock()
-	// The new interior router knows nothing of the edge's interest, so all of it replaces the unsent changes.
+	// The new interior router does not know the edge's interest, so send the full set instead of the unsent changes.
 	clear(u.interestUpdates)
 	maps.Copy(u.interestUpdates, u.interest)
 	u.mu.Unlock()
@@ -187,13 +187,13 @@ func (u *Uplink) activate(a *uplinkConn) {
 	}
 	u.partition.end()
 	u.onChange()         // blocked publishes may proceed
-	if a.closed.Load() { // it may have closed before it was stored
+	if a.closed.Load() { // the connection may have closed before u.conn.Store
 		u.conn.CompareAndSwap(a, nil)
 		u.partition.begin(time.Now())
 	}
 }
 
-// snapshot returns all current users of the uplink.
+// snapshot returns the current publishers, subscriptions and large publishes.
 func (u *Uplink) snapshot() ([]*uplinkPublisher, []*subscription, []*largePublish) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -326,8 +326,8 @@ func (u *Uplink) Parent() string {
 	return ""
 }
 
-// PartitionedSince returns since when the edge has been disconnected or its interior router has had no quorum. It returns
-// the zero time if neither is the case.
+// PartitionedSince returns when the edge lost its connection, or when the interior router lost its quorum. The result is the zero
+// time if the edge is connected to a router with a quorum.
 func (u *Uplink) PartitionedSince() time.Time {
 	if a := u.conn.Load(); a != nil {
 		if since := a.partitionedAt.Load(); since > 0 {

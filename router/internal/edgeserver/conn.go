@@ -13,46 +13,46 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Conn handles the connection of one edge. It serves the control, packet and direct links itself, and passes all other
-// events to the embedded client handler.
+// Conn handles the connection of one edge. Conn serves the edge's standard links (control, packet and direct), and passes all
+// other events to the embedded client handler.
 type Conn struct {
 	endpoint.Handler // serves the links of the edge's clients
 
 	server      *Server
 	name        string
-	grant       *auth.Grant    // when it connected
+	grant       *auth.Grant    // the edge's grant when the connection opened; nil if the edge was trusted
 	incarnation uint64         // from wire.PropEdgeIncarnation
 	out         *neighbor.Link // direct messages for the edge's clients
-	// registered is set once the edge has attached its standard links. Until then it may do nothing else, because it is
-	// neither listed nor disconnected when its grant changes. It is owned by the reader goroutine.
+	// registered is set once the edge has attached its standard links. Until then the edge may do nothing else, because the edge
+	// is not in Server.all, and so would not be disconnected if its grant changed. Owned by the reader goroutine.
 	registered bool
 
 	conn *endpoint.Conn
 
 	mu              sync.Mutex
 	control         *endpoint.Sender              // sends wire.ToEdge; nil until the edge is registered
-	policiesDirty   bool                          // must be sent
-	authDirty       bool                          // must be sent
-	viewDirty       bool                          // must be sent
-	leave           bool                          // unsent
-	statusUpdates   map[string]wire.AddressStatus // unsent
-	linkedUpdates   map[string]bool               // unsent
+	policiesDirty   bool                          // ToEdge.Policies must be sent
+	authDirty       bool                          // ToEdge.Auth and Members must be sent
+	viewDirty       bool                          // ToEdge.Network must be sent
+	leave           bool                          // ToEdge.Leave must be sent
+	statusUpdates   map[string]wire.AddressStatus // unsent ToEdge.Addresses
+	linkedUpdates   map[string]bool               // unsent ToEdge.Linked
 	partitioned     bool                          // this router has no quorum
 	partitionedSent bool
 	published       map[string]*publishedAddress
 	packets         wire.PacketQueue
 
-	queueUpdates map[string]wire.QueueStatus // not sent yet
+	queueUpdates map[string]wire.QueueStatus // unsent ToEdge.Queues
 
-	duplicateSince time.Time // since when another router has claimed an edge of this name
-	duplicateAt    string    // those routers, once that has lasted
+	duplicateSince time.Time // when another router was first seen to have an edge with this name
+	duplicateAt    string    // the names of such routers; set after wire.DuplicateNameTimeout
 	duplicateSent  string    // the last duplicateAt sent
 
 	allowanceSent int64 // the last Server.allowance sent
 
 	interestMu sync.Mutex      // guards interest and stopped, and is held while the table is updated
-	interest   map[string]bool // the addresses that its clients receive from
-	stopped    bool            // it gets no more direct messages
+	interest   map[string]bool // the addresses that the edge's clients receive from
+	stopped    bool            // the edge gets no more direct messages
 
 	detached map[wire.Digest]store.Subscription // see SubscriberDetached; owned by the reader goroutine
 
@@ -60,7 +60,7 @@ type Conn struct {
 	bounds map[string]*userBounds // by user; owned by the reader goroutine
 }
 
-// update changes the state that the edge is sent, under mu, and sends the result.
+// update calls change with mu held, and then sends the pending updates to the edge.
 func (ec *Conn) update(change func()) {
 	ec.mu.Lock()
 	defer ec.mu.Unlock()
@@ -68,7 +68,7 @@ func (ec *Conn) update(change func()) {
 	ec.flushLocked(nil)
 }
 
-// Opened identifies the edge, and refuses it if it may not attach.
+// Opened identifies the edge, and closes the connection if the edge may not attach to this router.
 func (ec *Conn) Opened(c *endpoint.Conn, remote *amqp.Open) {
 	m := ec.server.peers
 	name, err := ec.server.local.CheckOpen(remote)
@@ -80,12 +80,12 @@ func (ec *Conn) Opened(c *endpoint.Conn, remote *amqp.Open) {
 		err = ec.server.local.CheckGrant(c.NetConn(), name, false)
 	}
 	if err == nil && (name == ec.server.local.Node || m.Knows(name)) {
-		// Routes go by name, so an edge must not have the name of an interior router.
+		// Routes are keyed by name, so an edge must not have the name of an interior router.
 		err = errNameTaken(name)
 	}
 	needsQuorum, _ := remote.Properties[wire.PropEdgeNeedsQuorum].(bool)
 	if needsQuorum && err == nil && ec.server.store.PartitionedFor() > 0 {
-		// The edge is connected to another interior router, and would gain nothing by moving to a partitioned one.
+		// The edge is connected to another interior router, and would gain nothing by moving to a router without a quorum.
 		c.Close(errPartitioned)
 		return
 	}
@@ -108,14 +108,14 @@ func (ec *Conn) Opened(c *endpoint.Conn, remote *amqp.Open) {
 	ec.Handler.Opened(c, remote)
 }
 
-// Attached accepts the edge's standard links, and passes the others to the client handler.
+// Attached accepts the edge's standard links, and passes all later links to the client handler.
 func (ec *Conn) Attached(l endpoint.Link) {
 	if ec.conn == nil { // the edge was refused
 		ec.Handler.Attached(l)
 		return
 	}
 	if neighbor.IsBulk(l) {
-		// This router attached the link itself, for streamed messages. The edge has only responded.
+		// This router attached the link, to stream large messages. This event is only the edge's response.
 		return
 	}
 	if _, receives := l.(*endpoint.Sender); !ec.registered {
@@ -128,7 +128,7 @@ func (ec *Conn) Attached(l endpoint.Link) {
 	}
 }
 
-// attachStandard accepts one of the links with which an edge begins.
+// attachStandard accepts a control, packet or direct link, and refuses any other link.
 func (ec *Conn) attachStandard(l endpoint.Link) {
 	name := l.Name()
 	switch l := l.(type) {
@@ -141,7 +141,7 @@ func (ec *Conn) attachStandard(l endpoint.Link) {
 	case *endpoint.Sender:
 		switch name {
 		case wire.LinkEdge:
-			// The edge attaches this link last, so it completes the handshake.
+			// The edge attaches this link last, so the handshake is complete.
 			l.SetData(name)
 			if l.Accept(l.AttachResponse()) {
 				ec.activate(l)
@@ -168,7 +168,7 @@ func (ec *Conn) attachStandard(l endpoint.Link) {
 
 var errPartitioned = &amqp.Error{Condition: amqp.ErrCondNotAllowed, Description: "this node has no quorum"}
 
-// activate registers the edge, which has attached all its standard links, and sends it the initial state.
+// activate registers the edge and sends the initial state. The edge must have attached all its standard links.
 func (ec *Conn) activate(control *endpoint.Sender) {
 	if ec.out == nil {
 		ec.conn.Close(amqp.Errorf(amqp.ErrCondInvalidField, "an edge must attach %s first", wire.LinkDirect))
@@ -177,7 +177,7 @@ func (ec *Conn) activate(control *endpoint.Sender) {
 	if ec.registered = ec.register(); !ec.registered {
 		return
 	}
-	ec.checkGrant() // it may have changed since Opened
+	ec.checkGrant() // the grant may have changed since Opened
 	ec.server.peers.Sync()
 	ec.server.local.Logger.Info("edge connected", "edge", ec.name)
 	ec.mu.Lock()
@@ -220,22 +220,22 @@ func (ec *Conn) updateInterest(changes map[string]bool) {
 	for name, interested := range changes {
 		switch {
 		case interested == ec.interest[name] || ec.stopped:
-			// Nothing changes, or the link is closed and must not be added to an address again.
+			// Either the interest is unchanged, or the direct link is closed and must not be added to an address again.
 		case !interested:
 			delete(ec.interest, name)
 			ec.server.fwd.Table.SetEdgeInterest(ec.out, name, false)
 		case ec.check(auth.Receive, name) != nil:
 			// The edge's grant does not cover the address. check has recorded the denial.
 		case naming.CheckAddress(name) == nil && ec.server.store.Distribution(name) == store.Multicast:
-			// An edge gets direct copies only of a multicast address. If it asks for another kind, its policies are
-			// stale, and it is about to get new ones.
+			// An edge gets direct copies only for multicast addresses. An edge that asks for another kind of address has stale
+			// policies, and is about to receive the current policies.
 			ec.interest[name] = true
 			ec.server.fwd.Table.SetEdgeInterest(ec.out, name, true)
 		}
 	}
 }
 
-// stopCopies removes the edge from all addresses and closes its link. It is idempotent.
+// stopCopies removes the edge from all addresses and closes the direct link. It is idempotent.
 func (ec *Conn) stopCopies() {
 	ec.interestMu.Lock()
 	defer ec.interestMu.Unlock()
@@ -249,7 +249,7 @@ func (ec *Conn) stopCopies() {
 	ec.out.Close()
 }
 
-// Closed unregisters the edge. Its detached subscriptions start to expire after reattachTimeout.
+// Closed unregisters the edge. The edge's detached subscriptions start to expire after reattachTimeout.
 func (ec *Conn) Closed(c *endpoint.Conn, err error) {
 	ec.stopCopies()
 	ec.mu.Lock()
@@ -307,7 +307,7 @@ func (ec *Conn) Credit(s *endpoint.Sender) {
 	case *neighbor.Link:
 		x.Credit(s, s.Conn().Batch())
 	case string:
-		// The control and packet links have their names as data.
+		// The data of a control or packet link is the link's name.
 		ec.mu.Lock()
 		ec.flushLocked(s.Conn().Batch())
 		ec.mu.Unlock()
@@ -316,7 +316,7 @@ func (ec *Conn) Credit(s *endpoint.Sender) {
 	}
 }
 
-// Outcome passes the outcome of a copy to its link, or to the client handler.
+// Outcome passes the outcome of a direct copy to the neighbor.Link, and any other outcome to the client handler.
 func (ec *Conn) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
 	if q, ok := s.Data().(*neighbor.Link); ok {
 		q.Outcome(o, s.Conn().Batch())
@@ -335,7 +335,7 @@ func (ec *Conn) Detached(l endpoint.Link, d endpoint.Detached) {
 	case *neighbor.Link, string:
 		ec.stopCopies()
 		if !d.Lost {
-			// The connection is still open, but is of no use without all of its standard links.
+			// The connection is still open, but cannot work unless all standard links are attached.
 			l.Conn().Close(nil)
 		}
 	default:
@@ -346,14 +346,14 @@ func (ec *Conn) Detached(l endpoint.Link, d endpoint.Detached) {
 // flushLocked sends the pending packets and control updates while the links have credit.
 func (ec *Conn) flushLocked(b *endpoint.Batch) {
 	ec.packets.Flush(ec.server.local, b)
-	// A message holds one chunk of each map, so a large update takes several.
+	// A control message holds one wire.Chunk of each map, so a large update takes several messages.
 	for ec.control != nil && ec.hasUpdatesLocked() {
 		c := wire.ToEdge{Addresses: wire.Chunk(ec.statusUpdates), Linked: wire.Chunk(ec.linkedUpdates),
 			Queues: wire.Chunk(ec.queueUpdates), Leave: ec.leave, DuplicateAt: ec.duplicateAt,
 			InterestAllowance: ec.server.allowance.Load()}
 		if ec.partitioned {
-			// The quorum may have returned since the last poll. Zero would tell the edge so, but only pollStore may,
-			// because it also sends the policies again.
+			// The quorum may have returned since the last poll, but do not report that by sending zero. Only pollStore may report
+			// the end of a partition, because pollStore also resends the policies.
 			c.PartitionedFor = max(ec.server.store.PartitionedFor(), 1)
 		}
 		if ec.policiesDirty {

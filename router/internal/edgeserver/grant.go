@@ -9,11 +9,11 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Name returns the edge's name. It is empty until the connection has opened.
+// Name returns the edge's name, or "" until the connection has opened.
 func (ec *Conn) Name() string { return ec.name }
 
-// check authorizes a request in a control message against the edge's grant, and records a denial. The client handler
-// checks links.
+// check authorizes a request in a control message against the edge's grant, and records any denial. Links are authorized by the
+// client handler instead.
 func (ec *Conn) check(action auth.Action, address string) error {
 	guard := ec.server.local.Guard
 	err := guard.Router(ec.name).Check(action, address)
@@ -26,8 +26,8 @@ func (ec *Conn) check(action auth.Action, address string) error {
 // AuthChanged makes Run apply the guard's new state. It does not block.
 func (srv *Server) AuthChanged() { srv.authChanged.Notify() }
 
-// Run sends the edges their users, and disconnects those whose grants have changed, until ctx is done. With thousands of
-// edges that takes too long for the goroutine that receives the state.
+// Run applies changes of the auth state until ctx is done: it sends each edge the current users, and disconnects the edges whose
+// grants have changed. With thousands of edges, this work would take too long on the goroutine that calls AuthChanged.
 func (srv *Server) Run(ctx context.Context) {
 	for {
 		select {
@@ -42,8 +42,8 @@ func (srv *Server) Run(ctx context.Context) {
 	}
 }
 
-// checkGrant closes the connection if the edge is no longer admitted, or is granted other addresses. In the second case the
-// edge reconnects and declares its interest again, which is then checked against the new grant.
+// checkGrant closes the connection if the edge is no longer admitted, or if the addresses in the edge's grant have changed. In
+// the second case the edge reconnects and declares its interest again, and the interest is checked against the new grant.
 func (ec *Conn) checkGrant() {
 	guard := ec.server.local.Guard
 	if err := guard.Admit(ec.name, false); err != nil {
@@ -53,7 +53,7 @@ func (ec *Conn) checkGrant() {
 	if ec.grant == nil {
 		return // the edge is trusted
 	}
-	grant := guard.Grant(ec.name) // nil if the edge has become trusted since
+	grant := guard.Grant(ec.name) // nil if the edge has become trusted since Opened
 	if grant == nil || !slices.Equal(ec.grant.Addresses, grant.Addresses) {
 		ec.conn.Close(amqp.Errorf(amqp.ErrCondConnectionForced, "the addresses that are granted to edge %s have changed", ec.name))
 	}

@@ -13,8 +13,8 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// RewriteRequest replaces the edge's identity in r with that of its client, from the link properties. It does nothing
-// on a nil *Conn, which stands for a client's own connection.
+// RewriteRequest replaces the edge's identity in r with the identity of the edge's client, taken from the link properties. It
+// does nothing on a nil *Conn, which stands for a client that is connected directly.
 func (ec *Conn) RewriteRequest(r *store.SubscribeRequest) {
 	if ec == nil {
 		return
@@ -25,7 +25,8 @@ func (ec *Conn) RewriteRequest(r *store.SubscribeRequest) {
 	r.LinkName, _ = r.Properties[wire.PropEdgeLink].(string)
 	r.Reattach, _ = r.Properties[wire.PropEdgeReattach].(bool)
 	r.EarlierLink, _ = r.Properties[wire.PropEdgeEarlierLink].(string)
-	// Only the edge can tell whether its client is still there, so it gets the refusal of a takeover, and attaches again.
+	// Only the edge can tell whether the client is still connected. Report that the client has left, so that the store refuses a
+	// takeover of another link. If the client is still connected, the edge then attaches again to confirm the takeover.
 	r.HasLeft = func() bool { return true }
 	gaps, _ := r.Properties[wire.PropEdgeGaps].([]byte)
 	r.ReportedGaps = wire.DecodeReportedGaps(gaps)
@@ -36,7 +37,7 @@ func (ec *Conn) RewriteRequest(r *store.SubscribeRequest) {
 	} {
 		delete(r.Properties, p)
 	}
-	// The subscription is being attached again, so the end of its previous session or connection no longer matters.
+	// The subscription is being attached again, so the end of the previous session or connection no longer matters.
 	delete(ec.detached, wire.SubscriptionID(r))
 	if bounds := ec.boundsOf(r.Owner); bounds != nil {
 		r.UnsettledBound = &bounds.stored
@@ -56,15 +57,17 @@ func (ec *Conn) DirectBound(attach *amqp.Attach) *store.UnsettledBound {
 	return nil
 }
 
-// userBounds bounds the deliveries that one user has unsettled at the edge. The two kinds are counted separately, because
-// the store must learn of every change of its bound.
+// userBounds limits the unsettled deliveries that one user has at the edge. Stored and direct deliveries are counted separately,
+// because the store must learn of every change to the bound that it uses.
 type userBounds struct{ stored, direct store.UnsettledBound }
 
-// memoryPerUnsettled divides an edge's message memory into a bound on unsettled deliveries. Each takes about 500 bytes of
-// it, so the bound is a quarter.
+// memoryPerUnsettled is the divisor that converts an edge's message memory to a bound on unsettled deliveries. A delivery takes
+// about 500 bytes, so the deliveries within one bound use at most about a quarter of the memory. For example, an edge with 64 MiB
+// gets a bound of 32,768 deliveries.
 const memoryPerUnsettled = 2 << 10
 
-// boundsOf returns the bounds for the user who pays for owner, or nil if the edge's memory is unknown.
+// boundsOf returns the bounds of the user who is charged for owner (see auth.Grant.Payer), or nil if the edge's memory is
+// unknown.
 func (ec *Conn) boundsOf(owner string) *userBounds {
 	if ec.memory <= 0 {
 		return nil
@@ -105,9 +108,9 @@ func (ec *Conn) ReportAdmission(address string, a store.Admission) {
 // publishedAddress is an address that the edge publishes to, with the last status sent.
 type publishedAddress struct {
 	wire.AddressStatus
-	unreported bool // a link was attached since then, and the edge may be waiting for the status
+	unreported bool // a link has attached since the last report, so the edge may be waiting for a status
 	links      int
-	lastKind   atomic.Uint32 // see publisher.EdgeConn.AddPublisher
+	lastKind   atomic.Uint32 // the last store.AdmissionKind reported; shared by the links (see AddPublisher)
 }
 
 // AddPublisher implements publisher.EdgeConn.
@@ -123,7 +126,7 @@ func (ec *Conn) AddPublisher(address string) *atomic.Uint32 {
 	return &t.lastKind
 }
 
-// RemovePublisher implements publisher.EdgeConn. The edge forgets the address's status with its last link.
+// RemovePublisher implements publisher.EdgeConn. The edge forgets an address's status when the last link to the address ends.
 func (ec *Conn) RemovePublisher(address string) {
 	ec.mu.Lock()
 	defer ec.mu.Unlock()
@@ -137,7 +140,7 @@ func (ec *Conn) RemovePublisher(address string) {
 	}
 }
 
-// resolveQueues answers an edge router's lookups, and reports the queues among the addresses that it newly wants.
+// resolveQueues answers the edge's lookups in c.Resolve, and reports which of the new addresses in c.Interest are queues.
 func (ec *Conn) resolveQueues(c *wire.FromEdge) {
 	st := ec.server.store
 	for address, wanted := range c.Interest {
@@ -168,13 +171,13 @@ func (ec *Conn) resolveQueue(address, creator string) {
 	} else if request.AutoCreate {
 		refusal = cmp.Or(naming.CheckPublishable(address), ec.server.fwd.Publishers.CheckNewQueue(address))
 	}
-	// Only a lease proves that the list of queues is complete, so that is checked first.
+	// Only a lease proves that the list of queues is complete, so check for a partition before reading the list.
 	mayNotKnow := st.PartitionedFor() > 0
 	switch {
 	case refusal != nil:
 		respond(false, refusal)
 	case st.Distribution(address) != store.Multicast:
-		// Anycast addresses count too, because to the edge a queue means that each message goes to one receiver.
+		// Anycast addresses count as queues too, because to the edge "queue" only means that each message goes to one receiver.
 		respond(true, nil)
 	case st.ResolveQueue(request, respond):
 	case mayNotKnow:
@@ -195,8 +198,8 @@ func (ec *Conn) sendQueueStatus(address string, status wire.QueueStatus) {
 	ec.flushLocked(nil)
 }
 
-// SubscriberDetached remembers a subscription until the edge reports that its client's session or connection has ended,
-// which may start its expiry. It must be called on the connection's reader goroutine.
+// SubscriberDetached remembers a detached subscription until the edge reports that the client's session or connection has ended,
+// because that event may start the subscription's expiry. It must be called on the connection's reader goroutine.
 func (ec *Conn) SubscriberDetached(r *store.SubscribeRequest, sub store.Subscription) {
 	ec.detached[wire.SubscriptionID(r)] = sub
 }

@@ -18,9 +18,9 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// The network knows an edge only through its interior router: the interest, publishes and subscriptions of the edge's
-// clients all count as that router's. So thousands of edges cost the other routers almost nothing, and an edge can move
-// to another interior router and continue.
+// The network knows an edge only through the edge's interior router. The interest, publishes and subscriptions of the edge's
+// clients all appear to belong to that interior router. As a result, thousands of edges cost the other routers almost nothing,
+// and an edge can fail over to another interior router and continue.
 
 // Config configures a Server. All fields are required.
 type Config struct {
@@ -35,13 +35,14 @@ type Peers interface {
 	Admit(nc net.Conn, name string) *amqp.Error
 	// Knows reports whether name is an interior router.
 	Knows(name string) bool
-	// AdvertiseEdge announces that an edge attached at since, by the edge's clock. 0 withdraws the announcement.
+	// AdvertiseEdge announces that an edge is attached to this router. since is the attach time in Unix microseconds, by the
+	// edge's clock, or 0 to withdraw the announcement.
 	AdvertiseEdge(edge string, since uint64)
 	// Sync sends pending announcements to the neighbors. The caller must hold no lock.
 	Sync()
 	// SendPacket routes a waypoint packet. It returns false if there is no path.
 	SendPacket(from, to string, group uint32, packet []byte) bool
-	// View returns the view of the network that edges are sent.
+	// View returns the view of the network to send to edges.
 	View() *wire.NetworkView
 }
 
@@ -54,8 +55,8 @@ type Server struct {
 	refusalLog  wire.LogLimiter
 	authChanged syncutil.Signal
 
-	// registerMu is held while an edge is registered or unregistered, so that the cleanup of an old connection cannot undo
-	// the registration of a new one. It is taken before all other locks.
+	// registerMu is held while an edge is registered or unregistered, so that the cleanup of an old connection cannot undo the
+	// registration of a new connection. registerMu is taken before all other locks.
 	registerMu sync.Mutex
 
 	allowance atomic.Int64 // see shareAllowance
@@ -72,7 +73,7 @@ func New(cfg Config) *Server {
 	}
 }
 
-// SetStore sets the store whose policies and admissions the edges are sent.
+// SetStore sets the store that supplies the policies and admissions for the edges.
 func (srv *Server) SetStore(s store.Store) { srv.store = s }
 
 // PolicyChanged sends the store's policies to all edges.
@@ -87,15 +88,16 @@ func (srv *Server) SendPacket(from, edge string, packet []byte) (sent, attached 
 	return ec != nil && ec.sendPacket(wire.PacketHeader(from, edge), packet), ec != nil
 }
 
-// Tick sends the edges the changes for which there is no notification. It must be called periodically.
+// Tick polls for the changes that have no notification, and sends the results to the edges. It must be called periodically.
 func (srv *Server) Tick(now time.Time) {
 	srv.pollStore()
 	srv.checkDuplicates(now)
 	srv.shareAllowance(true)
 }
 
-// shareAllowance sends the edges the interest allowance if it has changed. Between ticks it only imposes one, so that a
-// client at the bound cannot cause a broadcast with each attach.
+// shareAllowance sends table.Table.InterestAllowance to the edges if the value has changed. An allowance of 0 means unlimited.
+// Between ticks, shareAllowance only sends the change from unlimited to a limit. All other changes wait for the next tick, so
+// that a client at the bound cannot cause a broadcast with each attach.
 func (srv *Server) shareAllowance(isTick bool) {
 	if !isTick && srv.allowance.Load() > 0 {
 		return
@@ -105,11 +107,11 @@ func (srv *Server) shareAllowance(isTick bool) {
 	}
 }
 
-// Serve serves the connection of an edge until it ends or ctx is done. When drain is done, the edge is asked to move to
-// another router, and is disconnected after leaveTimeout.
+// Serve serves the connection of an edge until the connection ends or ctx is done. When drain is done, Serve asks the edge to
+// move to another router, and disconnects the edge after leaveTimeout.
 //
-// newClientHandler returns the handler for the links that the edge attaches on behalf of its clients. It also receives the
-// events of the connection and its sessions.
+// newClientHandler returns the handler for the links that the edge attaches on behalf of clients. That handler also receives the
+// connection and session events.
 func (srv *Server) Serve(ctx, drain context.Context, nc net.Conn, newClientHandler func(*Conn) endpoint.Handler) {
 	ec := &Conn{
 		server: srv, statusUpdates: map[string]wire.AddressStatus{}, linkedUpdates: map[string]bool{},
@@ -127,27 +129,27 @@ func (srv *Server) Serve(ctx, drain context.Context, nc net.Conn, newClientHandl
 	srv.local.Logger.Debug("edge connection ended", "edge", ec.name, "error", err)
 }
 
-// Refuse completes the handshake of an edge's connection with h, which must close it with an error.
+// Refuse completes the handshake of an edge's connection, using the handler h. h must close the connection with an error.
 func (srv *Server) Refuse(ctx context.Context, nc net.Conn, h endpoint.Handler) {
 	err := endpoint.Accept(nc, srv.local.EdgeConfig(), h).Run(ctx)
 	srv.local.Logger.Debug("edge connection refused", "remote", nc.RemoteAddr().String(), "error", err)
 }
 
-// reattachTimeout is how long a disconnected edge has to attach its durable subscriptions at another router before they
-// start to expire.
+// reattachTimeout is how long a disconnected edge has to reattach its durable subscriptions at another router before the
+// subscriptions start to expire.
 const reattachTimeout = 30 * time.Second
 
-// leaveTimeout is how long an edge has to collect its outcomes and leave when this router stops.
+// leaveTimeout is how long an edge has to collect pending outcomes and disconnect when this router stops.
 const leaveTimeout = 2 * time.Second
 
-// broadcast calls change for each edge, with its lock held, and sends the result.
+// broadcast calls change for each edge, with Conn.mu held, and sends the pending updates.
 func (srv *Server) broadcast(change func(*Conn)) {
 	for _, ec := range srv.list() {
 		ec.update(func() { change(ec) })
 	}
 }
 
-// Evict disconnects the edge of that name, if there is one, because an interior router has the same name.
+// Evict disconnects the named edge, if attached, because an interior router has the same name.
 func (srv *Server) Evict(name string) {
 	if ec := srv.find(name); ec != nil {
 		ec.conn.Close(errNameTaken(name))
@@ -187,8 +189,8 @@ func (srv *Server) NotifyQueue(edge, address string) {
 	}
 }
 
-// pollStore tells the edges whether this router has a quorum. It also refreshes the statuses that are rejections or
-// still unreported, because an edge sends no message to those addresses that would trigger an update.
+// pollStore tells the edges whether this router has a quorum. It also refreshes the address statuses that are rejections or are
+// still unreported. A status is normally updated when a message arrives, but an edge sends no messages to such addresses.
 func (srv *Server) pollStore() {
 	partitioned := srv.store.PartitionedFor() > 0
 	for _, ec := range srv.list() {
@@ -197,7 +199,7 @@ func (srv *Server) pollStore() {
 		if ec.partitioned != partitioned {
 			ec.partitioned = partitioned
 			if !partitioned {
-				// An edge does not trust the policies of a partitioned router, so it needs them again.
+				// An edge does not trust the policies of a partitioned router, so resend the policies when the quorum returns.
 				ec.policiesDirty = true
 			}
 			ec.flushLocked(nil)
@@ -212,7 +214,7 @@ func (srv *Server) pollStore() {
 		for _, address := range due {
 			a := srv.store.Admit(address)
 			if a.MissingQueue {
-				a.Kind = store.Durable // the edge's next message creates it
+				a.Kind = store.Durable // the edge's next message creates the queue
 			}
 			if a.Kind != store.Wait {
 				ec.ReportAdmission(address, a)
@@ -221,12 +223,12 @@ func (srv *Server) pollStore() {
 	}
 }
 
-// register makes this the edge's connection, and closes any earlier one. It returns false if the edge is refused.
+// register makes ec the edge's current connection, and closes any earlier connection. It returns false if the edge is refused.
 func (ec *Conn) register() bool {
 	server := ec.server
 	server.registerMu.Lock()
 	defer server.registerMu.Unlock()
-	if err := server.checkSuperseded(ec.name, ec.incarnation); err != nil { // by an edge that registered after this one opened
+	if err := server.checkSuperseded(ec.name, ec.incarnation); err != nil { // a newer edge may have registered since Opened
 		ec.conn.Close(err)
 		return false
 	}
@@ -237,7 +239,7 @@ func (ec *Conn) register() bool {
 	server.mu.Unlock()
 	if before != nil {
 		if before.incarnation != ec.incarnation { // the edge has restarted, or two edges have this name
-			// A live edge gets a second to read the reason. A dead one would never complete the close.
+			// Give a live edge a second to read the reason. Then abort, because a dead edge would never complete the close.
 			before.conn.Close(ec.errSuperseded())
 			time.AfterFunc(time.Second, before.conn.Abort)
 		} else {
@@ -253,7 +255,7 @@ func (ec *Conn) register() bool {
 	return true
 }
 
-// unregister undoes register, unless a newer connection has replaced this one.
+// unregister undoes register, unless a newer connection has replaced ec.
 func (ec *Conn) unregister() {
 	server := ec.server
 	server.registerMu.Lock()
@@ -272,8 +274,8 @@ func (ec *Conn) unregister() {
 	}
 }
 
-// checkSuperseded returns an error if an edge of that name with a later incarnation is attached. Only one edge of a
-// name can attach to a router, because routes go by name.
+// checkSuperseded returns an error if an edge with the same name and a later incarnation is attached. A router accepts only one
+// edge per name, because routes are keyed by name.
 func (srv *Server) checkSuperseded(name string, incarnation uint64) *amqp.Error {
 	ec := srv.find(name)
 	if ec == nil || ec.incarnation <= incarnation {
@@ -282,14 +284,14 @@ func (srv *Server) checkSuperseded(name string, incarnation uint64) *amqp.Error 
 	return ec.errSuperseded()
 }
 
-// errSuperseded returns the error for an older edge with the same name as this one.
+// errSuperseded returns the error for an older edge that has the same name as ec.
 func (ec *Conn) errSuperseded() *amqp.Error {
 	return amqp.Errorf(amqp.ErrCondNotAllowed, "another edge named %q, started later, is connected from %s: %s",
 		ec.name, ec.conn.NetConn().RemoteAddr(), wire.DuplicateNameHint)
 }
 
-// checkDuplicates reports edges whose name is also attached to another router, in the log and to the edge. Both edges
-// stay connected, but replies and requests reach only one of them, which only an operator can fix.
+// checkDuplicates finds the edges whose name is also used by an edge at another router, and reports the conflict in the log and
+// to the edge. Both edges stay connected, but replies and requests reach only one edge. Only an operator can fix that.
 func (srv *Server) checkDuplicates(now time.Time) {
 	edges := srv.list()
 	if len(edges) == 0 {
@@ -304,7 +306,7 @@ func (srv *Server) checkDuplicates(now time.Time) {
 			ec.duplicateSince = time.Time{}
 			ec.duplicateAt = ""
 		case ec.duplicateSince.IsZero():
-			// A failover looks the same until the old connection times out, so the report waits.
+			// Wait before reporting, because a failover looks like a duplicate until the old connection times out.
 			ec.duplicateSince = now
 		case ec.duplicateAt == "" && now.Sub(ec.duplicateSince) >= wire.DuplicateNameTimeout:
 			ec.duplicateAt = strings.Join(slices.DeleteFunc(nodes, func(n string) bool { return n == srv.local.Node }), ", ")

@@ -1,7 +1,7 @@
-// Package forward is the router's data plane: it moves each message from the link on which it arrived to the links and the
-// store that need it, and returns one outcome to the sender.
+// Package forward is the router's data plane. It moves each message from the incoming link to the store and the outgoing links
+// that need the message, and returns one outcome to the sender.
 //
-// Its subpackages do the work, and this one connects them. DESIGN.md says which of them owns a message at each step.
+// The subpackages do the work, and this package connects them. DESIGN.md says which subpackage owns a message at each step.
 package forward
 
 import (
@@ -28,11 +28,12 @@ type Config struct {
 	Node string
 	// LinkCredit is how many messages a publisher may have without an outcome.
 	LinkCredit int
-	// Memory bounds the payloads of all connections, and AddressMemory the address table, in bytes.
+	// Memory bounds the payloads of all connections, and AddressMemory bounds the address table. Both are in bytes.
 	Memory, AddressMemory int64
-	// SubscriberWindow and NodeWindow bound the copies that wait for a client and for another router.
+	// SubscriberWindow bounds the copies that wait for one client, and NodeWindow the copies that wait for one other router.
 	SubscriberWindow, NodeWindow buffer.Window
-	// ActiveTicks is normally subscriber.ActiveTicks.
+	// ActiveTicks is for how many ticks a subscriber counts as active after taking or settling a message. It is normally
+	// subscriber.ActiveTicks.
 	ActiveTicks int64
 	// FlushTimeout is normally multicast.FlushTimeout.
 	FlushTimeout time.Duration
@@ -42,7 +43,7 @@ type Config struct {
 	Registerer prometheus.Registerer // must add the prefix of the metric names
 }
 
-// Hooks are the components above a forwarder. None of their methods may block.
+// Hooks are the components that are built on top of a forwarder, and that the forwarder calls. None of their methods may block.
 type Hooks struct {
 	Network  multicast.Network
 	Upstream Upstream
@@ -53,7 +54,7 @@ type Hooks struct {
 	NewBalancer func(*table.Address) table.Balancer
 }
 
-// Upstream passes local state on to the peers at an interior router, and to the interior router at an edge.
+// Upstream announces local state to the network. An interior router announces to its peers, and an edge to its interior router.
 type Upstream interface {
 	temporary.Upstream
 	// SetInterest is table.Hooks.SetInterest.

@@ -13,7 +13,8 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Inbound is a link on which another router sends copies of direct messages: the other end of a lane of a neighbor.Link.
+// Inbound is a link on which another router sends copies of direct messages. It is the receiving end of one lane of that router's
+// neighbor.Link.
 type Inbound struct {
 	table *table.Table
 	guard *auth.Guard
@@ -23,7 +24,7 @@ type Inbound struct {
 	open  delivery.Index
 
 	// Owned by the connection's reader goroutine.
-	label   wire.Label // the last one, since consecutive copies mostly have the same strings
+	label   wire.Label // the last label, reused because consecutive copies mostly have the same strings
 	denials publisher.DenialLog
 }
 
@@ -34,7 +35,8 @@ func (f *Forwarder) NewInbound(link *endpoint.Receiver, from string, bulk bool) 
 		link.SetStreamThreshold(delivery.MaxInline)
 		link.JoinStreams()
 	} else {
-		link.SetStreamThreshold(0) // a stream would close the window of a session that all publishers share
+		// Do not stream on this link, because a stream would close the window of a session that all publishers share.
+		link.SetStreamThreshold(0)
 	}
 	return &Inbound{table: f.Table, guard: f.guard, link: link, from: from, bulk: bulk}
 }
@@ -42,7 +44,8 @@ func (f *Forwarder) NewInbound(link *endpoint.Receiver, from string, bulk bool) 
 // IsBulk reports whether the link carries large messages.
 func (in *Inbound) IsBulk() bool { return in.bulk }
 
-// Delivered gives a copy to the local receivers and forwards it along its path. It runs on the connection's reader goroutine.
+// Delivered gives a copy to the local receivers and forwards the copy along its path. It runs on the connection's reader
+// goroutine.
 func (in *Inbound) Delivered(m *endpoint.Delivery, b *endpoint.Batch) {
 	d := delivery.NewFromRouter(in, m)
 	if err := in.parse(d); err != nil {
@@ -54,10 +57,12 @@ func (in *Inbound) Delivered(m *endpoint.Delivery, b *endpoint.Batch) {
 	d.Unpin()
 }
 
-// distribute checks a copy, passes it on, and ends the distributor's part.
+// distribute authorizes a copy and passes it to the address table. A bundle from an untrusted router is first split into its
+// messages.
 func (in *Inbound) distribute(d *delivery.Delivery, b *endpoint.Batch) {
 	if d.IsBundle() && !in.isTrusted() {
-		// No later router checks the messages, so they travel on one by one.
+		// Each message from an untrusted router must be authorized, and no later router checks the messages, so split the bundle
+		// here.
 		if !d.IsSettled() {
 			d.Pace(nil)
 		}
@@ -91,7 +96,7 @@ func (in *Inbound) parse(d *delivery.Delivery) error {
 	d.Priority = label.Priority
 	d.ToQueue = label.ToQueue
 	if label.OnEnqueue {
-		// Pacing decides the settled flag of such a copy, so only the label tells how the publisher sent it.
+		// Pacing decides the settled flag of such a copy, so only the label tells whether the publisher presettled the message.
 		d.OnEnqueue = true
 		d.Presettled = label.Presettled
 	}
@@ -114,7 +119,8 @@ func parseBundle(d *delivery.Delivery, label *wire.Label) (err error) {
 
 func (in *Inbound) isTrusted() bool { return in.from == "" || in.guard.Trusts(in.from) }
 
-// authorize checks a copy from a router that is limited by a grant. No client receives a flush marker.
+// authorize checks a copy against the sending router's grant, unless that router is trusted. A flush marker needs no check,
+// because no client receives it.
 func (in *Inbound) authorize(d *delivery.Delivery) error {
 	if in.isTrusted() || d.Marker {
 		return nil
@@ -139,7 +145,7 @@ func (in *Inbound) Settle(result delivery.Result, b *endpoint.Batch) {
 	case result.Kind == delivery.NoReceiver && result.Unselected:
 		state = wire.StateNotSelected
 	case result.Kind == delivery.NoReceiver:
-		// Settling without a state keeps this apart from a consumer's outcome.
+		// Settle without a state, so that the sending router can distinguish this case from a consumer's outcome.
 	default:
 		state = result.State()
 	}

@@ -13,7 +13,7 @@ import (
 	"github.com/posthouse/posthouse/router/common/store"
 )
 
-// quantities are the arguments whose value is that of a limit.
+// quantities lists the queue arguments whose value maps directly to a field of model.Limits.
 var quantities = []struct {
 	name string
 	at   func(*model.Limits) *uint64
@@ -27,19 +27,19 @@ var quantities = []struct {
 // overflows are the values of x-overflow.
 var overflows = map[string]model.Overflow{"drop-head": model.OverflowDropOldest, "reject-publish": model.OverflowReject}
 
-// declaration is what a client asks of a queue.
+// declaration holds the properties that a client requests when declaring a queue.
 type declaration struct {
 	limits                model.Limits
 	exclusive, autoDelete bool
 }
 
-// parseDeclaration decodes the body of a PUT for a queue. It refuses any behavior that the queue would lack.
+// parseDeclaration decodes the body of a PUT for a queue. It refuses a request for any behavior that Posthouse does not provide.
 func parseDeclaration(body any) (d declaration, _ *amqp.Error) {
 	fields, arguments, err := parseFields(body, "durable", "exclusive", "auto_delete")
 	if err != nil {
 		return d, err
 	}
-	// Every queue is durable, as the reply says.
+	// The durable field is ignored. Every queue is durable, and the reply says so.
 	d.exclusive = isSet(fields["exclusive"])
 	d.autoDelete = isSet(fields["auto_delete"])
 	if d.autoDelete && !d.exclusive {
@@ -54,7 +54,8 @@ func parseDeclaration(body any) (d declaration, _ *amqp.Error) {
 	return d, nil
 }
 
-// parseFields returns the fields of a request's body as text, without those that are null, and its arguments.
+// parseFields returns the non-null fields of a request's body as text, and the body's arguments map. A field that is not in known
+// is an error.
 func parseFields(body any, known ...string) (fields map[string]string, arguments amqp.Map, _ *amqp.Error) {
 	entries, isMap := body.(amqp.Map)
 	if !isMap {
@@ -79,7 +80,7 @@ func parseFields(body any, known ...string) (fields map[string]string, arguments
 
 func isSet(flag string) bool { return flag != "" && flag != "false" }
 
-// text formats a value. Clients differ in the types that they use for the same integer or name.
+// text formats a value as a string, because clients use different AMQP types for the same integer or name.
 func text(value any) string { return fmt.Sprint(value) }
 
 // setArgument applies one of RabbitMQ's queue arguments to l.
@@ -104,7 +105,7 @@ func setArgument(l *model.Limits, name, value string) (err error) {
 			return errors.New("use true or false")
 		}
 	case "x-max-priority":
-		// The number of levels is fixed here. Any value but 0 turns priorities on.
+		// Posthouse has a fixed number of priority levels, so any value other than 0 just enables priorities.
 		var highest uint64
 		if highest, err = parseInteger(value, 0); highest > 0 {
 			l.PriorityDelivery = model.On
@@ -114,9 +115,9 @@ func setArgument(l *model.Limits, name, value string) (err error) {
 			return errors.New("use quorum or classic; instead of a stream, use a topic with retain-age in the policy")
 		}
 	case "x-queue-version", "x-queue-mode", "x-max-in-memory-length", "x-max-in-memory-bytes":
-		// These tune RabbitMQ's storage, and do not affect messages.
+		// Ignored: these arguments tune RabbitMQ's storage, and do not affect messages.
 	case "x-queue-leader-locator", "x-queue-master-locator", "x-quorum-initial-group-size", "x-quorum-target-group-size":
-		// These place RabbitMQ's replicas. Here the setting cluster.replicas applies to all queues.
+		// Ignored: these arguments place RabbitMQ's replicas. In Posthouse, cluster.replicas applies to all queues.
 	case "x-dead-letter-exchange", "x-dead-letter-routing-key", "x-dead-letter-strategy":
 		return errors.New("remove it, and set dead-letter-address in the policy")
 	default:
@@ -133,7 +134,8 @@ func parseInteger(value string, lowest uint64) (uint64, error) {
 	return n, nil
 }
 
-// parseDeliveryLimit returns max-deliveries, which also counts the first delivery.
+// parseDeliveryLimit converts x-delivery-limit, which counts redeliveries, to max-deliveries, which also counts the first
+// delivery.
 func parseDeliveryLimit(value string) (uint64, error) {
 	if value == "-1" {
 		return model.Unlimited, nil
@@ -142,7 +144,7 @@ func parseDeliveryLimit(value string) (uint64, error) {
 	return redeliveries + 1, err
 }
 
-// describeQueue returns the reply to a GET or PUT. Clients require all of its fields, with exactly these types.
+// describeQueue returns the reply to a GET or PUT. Clients require every field, with exactly these types.
 func (r *request) describeQueue(q *store.QueueInfo) amqp.Map {
 	claim := r.claims.find(r.queue.Address)
 	return amqp.Map{
@@ -160,7 +162,7 @@ func (r *request) describeQueue(q *store.QueueInfo) amqp.Map {
 	}
 }
 
-// describeLimits returns the limits in force as arguments.
+// describeLimits returns a queue's effective limits as RabbitMQ arguments.
 func describeLimits(l *model.Limits) (arguments amqp.Map) {
 	add := func(name string, value any) { arguments = append(arguments, amqp.MapEntry{Key: name, Value: value}) }
 	add("x-queue-type", "quorum")

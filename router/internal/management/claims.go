@@ -14,21 +14,21 @@ import (
 	"github.com/posthouse/posthouse/router/common/store"
 )
 
-// Claim makes a queue exclusive to a connection. The queue ends when the claim does. The methods accept a nil Claim, which
+// Claim makes a queue exclusive to a connection. The queue is deleted when the claim ends. The methods accept a nil Claim, which
 // stands for a queue that is not exclusive.
 type Claim struct {
 	id         uint64
 	address    string
-	autoDelete bool        // the claim ends with the queue's last consumer
+	autoDelete bool        // the claim ends when the queue's last consumer detaches
 	deleting   atomic.Bool // the connection has asked to delete the queue
 	ended      atomic.Bool
 
 	// Owned by the connection's reader goroutine.
-	consumers   int  // including those that are still attaching
-	hadConsumer bool // one that was not refused
+	consumers   int  // includes the consumers that are still attaching
+	hadConsumer bool // at least one consumer attached successfully
 }
 
-// claimMemory is what a claim costs its user, including the goroutine that deletes its queue.
+// claimMemory is the number of bytes that a user is charged for a claim, including the goroutine that deletes the queue.
 const claimMemory = 8 << 10
 
 // ID returns the value for store.SubscribeRequest.Claim.
@@ -39,7 +39,7 @@ func (c *Claim) ID() uint64 {
 	return c.id
 }
 
-// IsHeld reports whether the connection still expects its queue to exist. It may be called on any goroutine.
+// IsHeld reports whether the connection still expects the queue to exist. It may be called on any goroutine.
 func (c *Claim) IsHeld() bool { return c != nil && !c.deleting.Load() && !c.ended.Load() }
 
 // claims holds the claims of one connection. It is safe for concurrent use.
@@ -47,7 +47,7 @@ type claims struct {
 	service  *Service
 	actor    auth.Actor
 	account  *account.Account
-	requests sync.WaitGroup // those of the connection that are running
+	requests sync.WaitGroup // the connection's running requests
 
 	mu        sync.Mutex
 	byAddress map[string]*Claim
@@ -59,7 +59,7 @@ func (cs *claims) find(address string) *Claim {
 	return cs.byAddress[address]
 }
 
-// add returns the claim on an address, and whether it is new.
+// add returns the claim on an address, creating the claim if necessary.
 func (cs *claims) add(address string, autoDelete bool) (c *Claim, isNew bool, err *amqp.Error) {
 	cs.mu.Lock()
 	defer cs.mu.Unlock()
@@ -74,7 +74,7 @@ func (cs *claims) add(address string, autoDelete bool) (c *Claim, isNew bool, er
 	return c, true, nil
 }
 
-// end ends a claim, and deletes its queue in the background, if that exists. It outlasts any outage.
+// end ends a claim, and deletes the claim's queue, if any, in the background. The deletion is retried through any outage.
 func (cs *claims) end(c *Claim) {
 	if c.ended.Swap(true) {
 		return
@@ -85,7 +85,7 @@ func (cs *claims) end(c *Claim) {
 	cfg := &cs.service.cfg
 	go func() {
 		defer cs.account.Release(account.ConnectionMemory, claimMemory)
-		// The call retries by itself, and fails only when the node stops. The cluster then deletes the queue.
+		// Release retries internally, and fails only when the node stops. In that case the cluster deletes the queue.
 		ctx := context.Background()
 		backlog, err := cfg.Queues.Release(ctx, store.QueueRequest{Address: c.address, User: cs.actor.User, Claim: c.id})
 		if err != nil {
@@ -98,7 +98,7 @@ func (cs *claims) end(c *Claim) {
 	}()
 }
 
-// AddConsumer records a link that receives from the queue at an address. It returns the connection's claim on that, or nil.
+// AddConsumer records a link that receives from the queue at an address. It returns the connection's claim on the queue, or nil.
 func (c *Conn) AddConsumer(address string) *Claim {
 	if c.claims == nil {
 		return nil
@@ -122,14 +122,14 @@ func (c *Conn) RemoveConsumer(claim *Claim, wasAttached bool) {
 	}
 }
 
-// Close deletes the exclusive queues in the background, because the connection has ended.
+// Close deletes the connection's exclusive queues in the background. Call Close when the connection has ended.
 func (c *Conn) Close() {
 	cs := c.claims
 	if cs == nil {
 		return
 	}
 	go func() {
-		cs.requests.Wait() // one may still create a queue
+		cs.requests.Wait() // a running request may still create a queue
 		cs.mu.Lock()
 		all := slices.Collect(maps.Values(cs.byAddress))
 		cs.mu.Unlock()

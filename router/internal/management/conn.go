@@ -17,12 +17,14 @@ const (
 	address = "/management"
 	// maxRequestSize is in bytes, and has room for the longest percent-encoded address.
 	maxRequestSize = 8 << 10
-	// requestMemory estimates the bytes of a request, its goroutine and its reply, which repeats the message-id.
+	// requestMemory estimates the bytes used by a request, its goroutine and the reply. The reply repeats the request's
+	// message-id.
 	requestMemory = 4 * maxRequestSize
 )
 
-// ExtendOpen gives RabbitMQ's clients the version of RabbitMQ whose requests this package understands, because the Java and
-// .NET clients refuse a lower one. Call it from Handler.Opened.
+// ExtendOpen adds two properties to the open frame for RabbitMQ's clients. Call it from Handler.Opened.
+//
+// The version is the RabbitMQ version whose requests this package understands. The Java and .NET clients refuse a lower version.
 // The Java client also needs the name of the node.
 func ExtendOpen(c *endpoint.Conn, open *amqp.Open, node string) {
 	if IsRabbitMQClient(open) {
@@ -30,17 +32,18 @@ func ExtendOpen(c *endpoint.Conn, open *amqp.Open, node string) {
 	}
 }
 
-// MustDeclare reports whether the links of an open connection create no queues. RabbitMQ's clients expect that, and a queue
-// without arguments would contradict their later declaration. It does not apply where they cannot declare.
+// MustDeclare reports whether the client of an open connection must declare queues, instead of having links auto-create the
+// queues. RabbitMQ's clients expect that, and an auto-created queue without arguments would conflict with a later declaration.
+// The result is false on a node that is not a member, because clients cannot declare queues there.
 func (s *Service) MustDeclare(c *endpoint.Conn) bool {
 	return IsRabbitMQClient(c.Remote()) && s.cfg.isMember()
 }
 
-// IsRabbitMQClient reports whether an open comes from one of RabbitMQ's clients, which name a virtual host in it.
+// IsRabbitMQClient reports whether an open frame comes from a RabbitMQ client. These clients put a virtual host in the hostname.
 func IsRabbitMQClient(open *amqp.Open) bool { return strings.HasPrefix(open.Hostname, "vhost:") }
 
-// CapabilityDirectReply on a dynamic source asks for RabbitMQ's direct reply-to. That is a temporary address, but clients
-// expect it to be spelled by QueuePath.
+// CapabilityDirectReply on a dynamic source requests RabbitMQ's direct reply-to. Posthouse provides a temporary address, which
+// clients expect in the format of QueuePath.
 const CapabilityDirectReply amqp.Symbol = "rabbitmq:volatile-queue"
 
 // QueuePath returns RabbitMQ's spelling of the queue at an address.
@@ -55,26 +58,26 @@ func Serves(l endpoint.Link) bool {
 	return a.Source != nil && a.Source.Address == address
 }
 
-// Conn holds the management links and the exclusive queues of one connection. The zero value has none. The methods of Conn and
-// Pair run on the connection's reader goroutine.
+// Conn holds the management links and the exclusive queues of one connection. The zero value is ready to use. The methods of Conn
+// and Pair must be called on the connection's reader goroutine.
 type Conn struct {
 	pairs  map[string]*Pair // by link name
 	claims *claims          // nil before the first link
 }
 
-// Pair is the two links of one name, and is the data of both.
+// Pair is a request link and a reply link with the same name. The Pair is the endpoint.Link.Data of both links.
 type Pair struct {
 	conn     *Conn
 	service  *Service
 	actor    auth.Actor
-	requests *endpoint.Receiver // nil while it is not attached, as is replies
+	requests *endpoint.Receiver // requests and replies are each nil while that link is not attached
 	replies  *endpoint.Sender
 
 	cancel context.CancelFunc // set from the arrival of a request until its reply is sent
 	reply  []byte             // set while the reply waits for credit
 }
 
-// Attach accepts a link for which Serves is true, or returns the reason to refuse it.
+// Attach accepts a link for which Serves is true, or returns the error with which to refuse the link.
 func (c *Conn) Attach(s *Service, l endpoint.Link, actor auth.Actor) *amqp.Error {
 	p := c.pairs[l.Name()]
 	if p == nil {
@@ -106,7 +109,8 @@ func (c *Conn) Attach(s *Service, l endpoint.Link, actor auth.Actor) *amqp.Error
 	return nil
 }
 
-// Delivered starts a request. One that can get no reply ends the link instead, because requests are usually presettled.
+// Delivered starts a request. If the request cannot get a reply, Delivered detaches the link with an error. Rejecting the
+// delivery would not inform the client, because requests are usually presettled.
 func (p *Pair) Delivered(d *endpoint.Delivery) {
 	link := p.requests
 	link.Conn().CountRequest()
@@ -132,7 +136,7 @@ func (p *Pair) Delivered(d *endpoint.Delivery) {
 	})
 }
 
-// admit charges the user for a request, or returns why it cannot start.
+// admit charges the user for a request's memory, or returns the reason why the request cannot start.
 func (p *Pair) admit(d *endpoint.Delivery) *amqp.Error {
 	if p.replies == nil {
 		return p.errNoReplyLink()
@@ -168,12 +172,12 @@ func (p *Pair) Credit() {
 			p.replies.ForceDetach(amqp.Errorf(amqp.ErrCondMessageSizeExceeded,
 				"the reply has %d bytes; raise the link's max-message-size", len(p.reply)))
 		}
-		// After any other error, Credit or Detached follows.
+		// After any other error, the endpoint calls either Credit or Detached later.
 	}
 	p.replies.Drained(nil)
 }
 
-// endRequest cancels the current request, if there is one, and frees its memory.
+// endRequest cancels the current request, if any, and releases the request's memory.
 func (p *Pair) endRequest() {
 	if p.cancel == nil {
 		return
@@ -184,7 +188,7 @@ func (p *Pair) endRequest() {
 	p.requests.Conn().Account().Release(account.ConnectionMemory, requestMemory)
 }
 
-// Detached removes one of the links. A request without a reply may or may not take effect.
+// Detached removes a link from the pair. A request that has not been answered may or may not take effect.
 func (p *Pair) Detached(l endpoint.Link) {
 	if _, clientSends := l.(*endpoint.Receiver); clientSends {
 		p.endRequest()
@@ -193,7 +197,8 @@ func (p *Pair) Detached(l endpoint.Link) {
 		p.replies = nil
 	}
 	if p.cancel != nil {
-		// A later receiver with the same name would mistake the reply for that of its own request.
+		// The reply link has ended during a request. End the request too, because a later receiver with the same name would
+		// mistake the reply for the answer to a new request.
 		p.requests.ForceDetach(p.errNoReplyLink())
 	}
 	if p.requests == nil && p.replies == nil {

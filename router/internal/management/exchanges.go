@@ -15,11 +15,11 @@ import (
 
 const (
 	bindingsPath = "/bindings"
-	// maxNameBytes bounds the name of an exchange and a binding key, as at RabbitMQ.
+	// maxNameBytes limits the length of an exchange name and of a binding key, as in RabbitMQ.
 	maxNameBytes = 255
 )
 
-// predeclared has the exchanges that always exist.
+// predeclared lists the exchanges that always exist.
 var predeclared = map[string]model.ExchangeType{
 	"amq.direct": model.DirectExchange, "amq.fanout": model.FanoutExchange, "amq.topic": model.TopicExchange,
 }
@@ -58,8 +58,9 @@ func (r *request) onExchange(ctx context.Context, encoded string) *amqp.Error {
 	return err
 }
 
-// declareExchange creates an exchange, unless denial forbids that. Publishers and consumers all declare the exchanges that they
-// use, so an existing one needs no particular permission.
+// declareExchange creates an exchange, or checks the type of an existing exchange. denial is the result of the permission check
+// for creating the exchange. Declaring an existing exchange needs no particular permission, because publishers and consumers all
+// declare the exchanges that they use.
 func (r *request) declareExchange(ctx context.Context, name string, denial *amqp.Error) *amqp.Error {
 	if denial != nil && !r.cfg.Guard.User(r.actor.User).UsesMessaging() {
 		return denial
@@ -83,7 +84,7 @@ func (r *request) declareExchange(ctx context.Context, name string, denial *amqp
 	return err
 }
 
-// exchangeType is store.QueueAdmin.Exchange, with the predeclared exchanges.
+// exchangeType is like store.QueueAdmin.Exchange, but also knows the predeclared exchanges.
 func (r *request) exchangeType(ctx context.Context, name string, create model.ExchangeType) (model.ExchangeType, *amqp.Error) {
 	if t := predeclared[name]; t != "" {
 		return t, nil
@@ -91,7 +92,7 @@ func (r *request) exchangeType(ctx context.Context, name string, create model.Ex
 	return r.cfg.Queues.Exchange(ctx, name, r.actor.User, create)
 }
 
-// parseExchange decodes the body of a PUT for an exchange. It refuses any behavior that the exchange would lack.
+// parseExchange decodes the body of a PUT for an exchange. It refuses a request for any behavior that Posthouse does not provide.
 func parseExchange(body any) (model.ExchangeType, *amqp.Error) {
 	fields, arguments, err := parseFields(body, "type", "durable", "auto_delete", "internal")
 	switch t := model.ExchangeType(cmp.Or(fields["type"], "direct")); {
@@ -110,7 +111,7 @@ func parseExchange(body any) (model.ExchangeType, *amqp.Error) {
 	}
 }
 
-// onBinding binds or unbinds a queue. rest follows bindingsPath.
+// onBinding binds or unbinds a queue. rest is the part of the path after bindingsPath.
 func (r *request) onBinding(ctx context.Context, rest string) *amqp.Error {
 	binds := r.method == "POST" && rest == ""
 	unbinds := r.method == "DELETE" && strings.HasPrefix(rest, "/")
@@ -131,7 +132,8 @@ func (r *request) onBinding(ctx context.Context, rest string) *amqp.Error {
 	if err := cmp.Or(checkExchangeName(b.Exchange), r.setQueue(url.PathEscape(fields["destination_queue"]))); err != nil {
 		return err
 	}
-	// Bindings decide what the queue gets, so changing them takes the permissions to delete it and declare it again.
+	// Bindings decide which messages the queue gets, so a change needs the same permissions as deleting and redeclaring the
+	// queue.
 	if err := cmp.Or(r.check(auth.CreateQueue), r.check(auth.Receive)); err != nil {
 		return err
 	}
@@ -139,7 +141,7 @@ func (r *request) onBinding(ctx context.Context, rest string) *amqp.Error {
 		err = r.changeBinding(ctx, b, binds)
 	}
 	if unbinds && err != nil && err.Condition == amqp.ErrCondNotFound {
-		return nil // as at RabbitMQ, so that a client can repeat the request
+		return nil // succeed as RabbitMQ does, so that the request is idempotent
 	}
 	return err
 }
@@ -159,7 +161,7 @@ func (r *request) changeBinding(ctx context.Context, b model.Binding, binds bool
 		}
 	}
 	result, err := execute(ctx, r.queue, b)
-	// Applications repeat their bindings at every start, so a request without an effect is not recorded.
+	// Applications repeat their bindings at every start, so a request that changes nothing is not audited.
 	if result.Changed {
 		r.audit(err, "action", action, "queue", model.QueueName(r.queue.Address), "exchange", b.Exchange, "key", b.Key,
 			"messages", result.Messages)
@@ -167,7 +169,7 @@ func (r *request) changeBinding(ctx context.Context, b model.Binding, binds bool
 	return err
 }
 
-// bindingParameters maps the names in the path of a binding to those in the body that has created it.
+// bindingParameters maps the parameter names in the path of a DELETE to the field names in the body of a POST.
 var bindingParameters = map[string]string{
 	"src": "source", "dstq": "destination_queue", "dste": "destination_exchange", "key": "binding_key", "args": "arguments",
 }

@@ -19,10 +19,10 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// maxRunning bounds the requests that a router executes at once. One user gets a quarter.
+// maxRunning limits the requests that a router executes concurrently. A single user may use a quarter of the slots.
 const maxRunning = 32
 
-// Config is the part of its router that a Service uses.
+// Config holds the parts of the router that a Service uses.
 type Config struct {
 	Node   string
 	Queues store.QueueAdmin // nil if the router cannot manage queues
@@ -36,16 +36,16 @@ type Config struct {
 // Service executes the requests of a router's clients. It is safe for concurrent use.
 type Service struct {
 	cfg       Config
-	slots     account.Slots // requestMemory bounds the waiting list
+	slots     account.Slots // the waiting list needs no limit, because each request is charged requestMemory
 	lastClaim atomic.Uint64
 }
 
-// NewService returns a Service. It need not be closed: a request ends with its link.
+// NewService returns a Service. The Service need not be closed, because a request ends when its link ends.
 func NewService(cfg Config) *Service {
 	return &Service{cfg: cfg, slots: account.Slots{Count: maxRunning, PerName: maxRunning / 4}}
 }
 
-// statuses maps conditions to HTTP statuses. Any other error has the status 503, unless the request has timed out.
+// statuses maps error conditions to HTTP statuses. Any other condition gets the status 503, unless the request has timed out.
 var statuses = map[amqp.Symbol]string{
 	amqp.ErrCondInvalidField:          "400",
 	amqp.ErrCondNotAllowed:            "400",
@@ -62,14 +62,16 @@ var statuses = map[amqp.Symbol]string{
 type caller struct {
 	actor  auth.Actor
 	claims *claims
-	// knowsAllStatuses is false for a client that may be the JavaScript one, which takes all but 400, 404 and 409 for success.
+	// knowsAllStatuses is false if the client may be RabbitMQ's JavaScript client, which treats every status other than 400, 404
+	// and 409 as success.
 	knowsAllStatuses bool
 }
 
-// serve returns the encoded reply to an encoded request, or nil if ctx ends before the request's turn.
-// If an outage outlasts the timeout, it returns the error with which to close the connection instead.
+// serve returns the encoded reply to an encoded request, or nil if ctx ends while the request waits for a slot. If an outage
+// lasts longer than Config.Timeout, serve instead returns the error with which to close the connection.
 func (s *Service) serve(ctx context.Context, from caller, encoded []byte) ([]byte, *amqp.Error) {
-	// The wait for a slot counts, or an outage would delay a request by the timeouts of all earlier ones.
+	// The timeout includes the wait for a slot. Otherwise, in an outage, a request would wait for all earlier requests to time
+	// out.
 	limited, cancel := context.WithTimeout(ctx, s.cfg.Timeout)
 	defer cancel()
 	release, err := s.slots.Acquire(ctx, from.actor.User)
@@ -93,20 +95,21 @@ func (s *Service) serve(ctx context.Context, from caller, encoded []byte) ([]byt
 	}
 	status, isRefusal := statuses[refusal.Condition]
 	if !isRefusal && errors.Is(limited.Err(), context.DeadlineExceeded) {
-		// Clients treat any status as final, whereas they recover from a close. Another node may have a quorum.
+		// Close the connection, because clients treat any status as final but recover from a close. Another node may have a
+		// quorum.
 		return nil, amqp.Errorf(amqp.ErrCondConnectionForced, "%s; connect again, and repeat %.200q", refusal.Description, r)
 	}
 	if refusal.Condition == amqp.ErrCondUnauthorizedAccess {
 		s.cfg.Guard.Denied(from.actor, refusal, "request", r.String())
 	} else if refusal.Condition != amqp.ErrCondNotFound {
-		// RabbitMQ's Go client reports only the status, so the log is the only place where its user can find the reason.
+		// RabbitMQ's Go client reports only the status, so the log is the only place where the user can find the reason.
 		s.cfg.Logger.Warn("refused a request to /management", "user", from.actor.User, "request", r.String(), "reason", refusal.Description)
 	}
 	status = cmp.Or(status, "503")
 	if !from.knowsAllStatuses && status != "404" && status != "409" {
 		status = "400"
 	}
-	// The body must not be a map, which the Go client treats as a success whatever the status.
+	// The body must not be a map, because the Go client treats a map as success regardless of the status.
 	return encodeReply(p.MessageID, status, refusal.Description), nil
 }
 
@@ -126,7 +129,7 @@ type request struct {
 	method, path string
 	body         any
 	queue        store.QueueRequest // set by setQueue
-	status       string             // of a successful reply with a body
+	status       string             // the status for a successful reply that has a body
 }
 
 func (r *request) String() string { return fmt.Sprintf("%.20s %.1000s", r.method, r.path) }
@@ -135,7 +138,7 @@ const queuesPath = "/queues/"
 
 func (c *Config) isMember() bool { return c.Queues != nil && c.Guard.Trusts(c.Node) }
 
-// execute returns the body of the reply, which is nil if there is none.
+// execute runs the request, and returns the body of the reply, or nil if the reply has no body.
 func (r *request) execute(ctx context.Context) (amqp.Map, *amqp.Error) {
 	if !r.cfg.isMember() {
 		return nil, unsupportedf("node %s is not a cluster member, so it cannot manage queues and exchanges; connect to a member, "+
@@ -153,7 +156,7 @@ func (r *request) execute(ctx context.Context) (amqp.Map, *amqp.Error) {
 	return nil, r.errUnsupported()
 }
 
-// setQueue sets the queue that the request is about, from its percent-encoded name.
+// setQueue sets r.queue from the queue's percent-encoded name.
 func (r *request) setQueue(name string) *amqp.Error {
 	queue, err := naming.ParseAddress(queuesPath + name)
 	if err := cmp.Or(err, naming.CheckAddress(queue.Name), naming.CheckPublishable(queue.Name)); err != nil {
@@ -219,7 +222,7 @@ func (r *request) declare(ctx context.Context) (amqp.Map, *amqp.Error) {
 	r.queue.AutoCreate = denial == nil
 	var newClaim *Claim
 	if wanted.exclusive {
-		// It keeps all other consumers from the address, and deletes the messages in the end.
+		// An exclusive queue locks all other consumers out of the address, and the messages are deleted when the claim ends.
 		if err := cmp.Or(denial, r.check(auth.Receive)); err != nil {
 			return nil, err
 		}
@@ -234,10 +237,10 @@ func (r *request) declare(ctx context.Context) (amqp.Map, *amqp.Error) {
 	}
 	info, err := r.cfg.Queues.Declare(ctx, r.queue, wanted.limits)
 	if err != nil && newClaim != nil {
-		r.claims.end(newClaim) // the queue may exist all the same
+		r.claims.end(newClaim) // the queue may have been created despite the error
 	}
 	if info.Created {
-		r.status = "201" // otherwise the Java client takes a name that it has generated for a clash
+		r.status = "201" // without 201, the Java client assumes that the name it generated was already in use
 	}
 	return r.describeQueue(&info), err
 }
@@ -273,20 +276,21 @@ func (r *request) delete(ctx context.Context) (amqp.Map, *amqp.Error) {
 	messages, err := r.cfg.Queues.Delete(ctx, r.queue)
 	r.audit(err, "action", "delete", "queue", model.QueueName(r.queue.Address), "messages", messages)
 	if err != nil && err.Condition == amqp.ErrCondNotFound {
-		err = nil // as at RabbitMQ, so that a client can repeat the request
+		err = nil // succeed as RabbitMQ does, so that the request is idempotent
 	}
 	return amqp.Map{{Key: "message_count", Value: messages}}, err
 }
 
-// audit records a change of a queue or an exchange. attrs describe the change with decoded names, because a client can
-// percent-encode any character of the path. In a flood audit waits, while the request keeps its slot.
+// audit records a change to a queue or an exchange. attrs describe the change with decoded names, because a client can
+// percent-encode any character of the path. If the user exceeds the audit rate limit, audit blocks while the request keeps its
+// slot, which throttles the user.
 func (r *request) audit(err *amqp.Error, attrs ...any) {
 	attrs = append([]any{"request", r.String()}, attrs...)
-	ctx := context.Background() // a client can end the request's context, by detaching
+	ctx := context.Background() // not the request's context, which a client could cancel by detaching
 	if err == nil {
 		r.cfg.Guard.AuditDeletion(ctx, r.actor, "client action", attrs...)
 	} else if _, isRefusal := statuses[err.Condition]; !isRefusal {
-		// It may have taken effect.
+		// The error is not a definite refusal, so the request may have taken effect.
 		r.cfg.Guard.AuditDeletion(ctx, r.actor, "client action failed", append(attrs, "error", err.Description)...)
 	}
 }

@@ -6,21 +6,26 @@ import (
 	"slices"
 )
 
-// interestSet is one router's interest. It records when each address changed, so that a lagging neighbor gets only the
-// changes that it missed.
+// interestSet is one router's interest. The set records when each address last changed, so that a lagging neighbor can be sent
+// only the missed changes. A withdrawn address stays in changed as a tombstone until the set is compacted.
+//
+// For example, update 1 adds x and y, update 2 adds z, and update 3 withdraws x. A neighbor that has only update 1 is sent z and
+// the withdrawal of x. If x's tombstone has been compacted, the neighbor is sent the whole set instead: y and z.
 type interestSet struct {
 	seq       uint64            // the sequence number of the last update
 	live      map[string]uint64 // value by address
 	changed   map[string]uint64 // sequence number of each address's last change, including withdrawals
-	compacted uint64            // withdrawals up to this sequence number were removed from changed
-	withdrawn int               // bytes of the addresses that were withdrawn since then
+	compacted uint64            // tombstones up to this sequence number were removed from changed
+	withdrawn int               // total length of the addresses withdrawn since the last compaction
 }
 
-// minTombstones is the number of withdrawn addresses that are remembered at least. A neighbor that lags further gets the
-// whole set.
+// minTombstones sets how many tombstones accumulate before a compaction: 2*minTombstones, plus one for each live address. Long
+// addresses cause an earlier compaction (see tombstoneBytes). A neighbor that has missed a compacted tombstone gets the whole
+// set.
 const minTombstones = 1024
 
-// tombstoneBytes is the average length of withdrawn addresses beyond which fewer are remembered.
+// tombstoneBytes is the memory budget per tombstone. If the withdrawn addresses are longer on average, the set is compacted
+// earlier.
 const tombstoneBytes = 128
 
 // maxUpdateBytes is the approximate size limit of one update, so that a large set does not block the receiver.
@@ -81,7 +86,7 @@ func (w *interestSet) apply(change *InterestUpdate, fn func(address string, valu
 	remembered := len(w.live) + 2*minTombstones
 	tombstones := len(w.changed) - len(w.live)
 	if tombstones > remembered || w.withdrawn > remembered*tombstoneBytes {
-		// Forget the withdrawals, to bound memory. A neighbor that has missed any of them gets the whole set.
+		// Drop the tombstones, to bound memory. A neighbor that has missed any of these withdrawals gets the whole set.
 		w.withdrawn = 0
 		maps.DeleteFunc(w.changed, func(address string, _ uint64) bool { return w.live[address] == 0 })
 		w.compacted = w.seq
@@ -92,12 +97,12 @@ func (w *interestSet) apply(change *InterestUpdate, fn func(address string, valu
 func (w *interestSet) since(seq uint64) (all []InterestUpdate) {
 	from := seq
 	if seq < w.compacted {
-		// Withdrawals that the neighbor has missed may be forgotten, so it gets the whole set.
+		// Tombstones that the neighbor needs may have been compacted, so send the whole set.
 		from = 0
 	}
 	var changed []string
 	for address, at := range w.changed {
-		// An update from 0 withdraws every address that it omits, so it need not list withdrawals.
+		// An update with From 0 implicitly withdraws every omitted address, so such an update needs no tombstones.
 		if _, live := w.live[address]; at > from && (live || from > 0) {
 			changed = append(changed, address)
 		}
@@ -107,8 +112,8 @@ func (w *interestSet) since(seq uint64) (all []InterestUpdate) {
 	size := 0
 	last := from
 	for _, address := range changed {
-		// An update ends only between two sequence numbers, because it must hold all changes up to its Seq.
-		// The first update must end after seq, or the receiver would ignore it.
+		// An update must hold all changes up to its Seq, so split only between two sequence numbers. The first update must end
+		// after seq, or the receiver would ignore the update.
 		if at := w.changed[address]; size > maxUpdateBytes && at != last && last > seq {
 			part.Seq = last
 			all = append(all, part)

@@ -23,7 +23,7 @@ const (
 	ForgetAfter = 10 * time.Minute
 )
 
-// Link identifies a connection to a neighbor. There may be several to the same neighbor.
+// Link identifies a connection to a neighbor. There may be several links to the same neighbor.
 type Link uint64
 
 // Mesh is one router's view of the network. It is not safe for concurrent use, but its Table is.
@@ -45,12 +45,12 @@ type Mesh struct {
 // link is a connection to a neighbor.
 type link struct {
 	cost          uint32
-	peer          string    // "" before the first Hello, and after deadInterval
+	peer          string    // the neighbor's name; "" before the first Hello, and after deadInterval of silence
 	helloReceived time.Time // when the last Hello arrived
 	helloSent     time.Time // when the last Hello was sent
 
-	// withheld holds the peer's versions of the routers that were unreachable when its last Hello was answered. The
-	// response left them out, so they are sent when they become reachable.
+	// withheld lists the routers that were left out of the response to the peer's last Hello because they were unreachable, each
+	// with the version that the peer has. When such a router becomes reachable, sendWithheld sends the missing updates.
 	withheld map[string]Digest
 }
 
@@ -58,8 +58,8 @@ type link struct {
 type router struct {
 	state    State
 	interest interestSet
-	reported bool      // its interest has been reported in Changes
-	lost     time.Time // when it became unreachable; zero if it is reachable
+	reported bool      // the router's interest has been reported in Changes
+	lost     time.Time // when the router became unreachable; zero while reachable
 }
 
 // Send is a message to send on a link. The message may be shared, and must not be modified.
@@ -68,10 +68,10 @@ type Send struct {
 	Message *Message
 }
 
-// Changes lists what has changed since the last Take.
+// Changes lists the changes since the last Take.
 type Changes struct {
 	Table     bool       // paths have changed
-	Interest  []Interest // interest of routers that are reachable, or were until recently
+	Interest  []Interest // changes to the interest of routers that are, or recently were, reachable
 	Conflicts []string   // neighbors that report another router with this router's name
 
 	Forgotten []string // routers removed after ForgetAfter
@@ -95,7 +95,7 @@ func New(cfg Config, now time.Time) (*Mesh, error) {
 	return m, nil
 }
 
-// Up adds a connection with a cost of at least 1. It is used once the neighbor's Hello has arrived.
+// Up adds a connection to a neighbor. A cost of 0 counts as 1. The connection is used once the neighbor's Hello has arrived.
 func (m *Mesh) Up(l Link, cost uint32, now time.Time) {
 	m.links[l] = &link{cost: max(cost, 1)}
 	m.hello(l, now)
@@ -141,7 +141,7 @@ func (m *Mesh) Tick(now time.Time) {
 	for _, l := range slices.Sorted(maps.Keys(m.links)) {
 		k := m.links[l]
 		if k.peer != "" && now.Sub(k.helloReceived) > deadInterval {
-			// The neighbor is silent. The link stays and still carries hellos, so the neighbor's next Hello revives it.
+			// The neighbor is silent. Keep the link and keep sending hellos, so that the neighbor's next Hello revives the link.
 			k.peer = ""
 			m.updateNeighbors()
 		}
@@ -162,7 +162,7 @@ func (m *Mesh) Tick(now time.Time) {
 			m.stale = true // the table contains the name
 			m.changes.Forgotten = append(m.changes.Forgotten, name)
 		case now.Sub(r.lost) > interestGrace:
-			// The interest has outlasted a short outage, and is now withdrawn. It is kept in case the router returns.
+			// The outage is not a short one, so report the interest as withdrawn. Keep r.interest in case the router returns.
 			m.reportInterest(name, r, false)
 		}
 	}
@@ -190,8 +190,8 @@ func (m *Mesh) Table() *Table {
 	return m.table
 }
 
-// hello sends this router's name and the versions that it has. It omits unreachable routers, so that all routers
-// eventually forget them.
+// hello sends a Hello with this router's name and known versions. Unreachable routers are omitted, so that the whole network
+// eventually forgets a dead router.
 func (m *Mesh) hello(l Link, now time.Time) {
 	m.refresh()
 	h := &Hello{Router: m.cfg.Router, Peer: m.links[l].peer, Has: map[string]Digest{}}
@@ -204,8 +204,7 @@ func (m *Mesh) hello(l Link, now time.Time) {
 	m.send(l, &Message{Hello: h})
 }
 
-// handleHello processes a Hello and sends the updates that its sender lacks. It returns false if the sender's name is
-// invalid.
+// handleHello processes a Hello and sends the updates that the peer lacks. It returns false if the peer's name is invalid.
 func (m *Mesh) handleHello(l Link, k *link, h *Hello, now time.Time) bool {
 	if h.Router == m.cfg.Router || h.Router == "" {
 		m.changes.Conflicts = append(m.changes.Conflicts, fmt.Sprintf("the other end of connection %d", l))
@@ -220,7 +219,7 @@ func (m *Mesh) handleHello(l Link, k *link, h *Hello, now time.Time) bool {
 		m.hello(l, now) // the peer has reset its end of the link
 	}
 	m.refresh()
-	// Every router starts as withheld. sendWithheld answers for the reachable ones now, and for the others later.
+	// Mark every router as withheld. sendWithheld handles the reachable routers at once, and the rest when they become reachable.
 	k.withheld = map[string]Digest{}
 	for name := range m.routers {
 		k.withheld[name] = h.Has[name]
@@ -229,7 +228,7 @@ func (m *Mesh) handleHello(l Link, k *link, h *Hello, now time.Time) bool {
 	return true
 }
 
-// sendWithheld sends a peer the state and addresses that it lacks of each withheld router that is now reachable.
+// sendWithheld sends a peer the missing state and interest of each withheld router that has become reachable.
 func (m *Mesh) sendWithheld(l Link) {
 	withheld := m.links[l].withheld
 	var states Message
@@ -238,7 +237,7 @@ func (m *Mesh) sendWithheld(l Link) {
 		r := m.routers[name]
 		has := withheld[name]
 		if r != m.own && !m.table.Reaches(name) {
-			// Sending an unreachable router would keep the network from ever forgetting it.
+			// Sending the state of an unreachable router would prevent the network from ever forgetting that router.
 			continue
 		}
 		delete(withheld, name)
@@ -257,7 +256,7 @@ func (m *Mesh) sendWithheld(l Link) {
 			}
 		}
 	}
-	// The states go first, because the peer ignores the interest of an incarnation that it does not know.
+	// Send the states first, because the peer ignores interest updates for an unknown incarnation.
 	if len(states.States) > 0 {
 		m.send(l, &states)
 	}
@@ -266,7 +265,7 @@ func (m *Mesh) sendWithheld(l Link) {
 	}
 }
 
-// updateNeighbors floods this router's state if its set of neighbors has changed.
+// updateNeighbors floods this router's state if the neighbors or their costs have changed.
 func (m *Mesh) updateNeighbors() {
 	current := map[string]uint32{}
 	for _, k := range m.links {
@@ -287,7 +286,7 @@ func (m *Mesh) updateNeighbors() {
 // maxRouters bounds the memory that a faulty neighbor can use by inventing routers.
 const maxRouters = 10_000
 
-// handleState stores and floods a router's state, if it is new.
+// handleState stores and floods a router's state, if the state is newer than the known state.
 func (m *Mesh) handleState(from Link, s *State, now time.Time) {
 	if s.Router == m.cfg.Router {
 		m.handleOwnState(from, s.Version, now)
@@ -302,7 +301,7 @@ func (m *Mesh) handleState(from Link, s *State, now time.Time) {
 		m.routers[s.Router] = r
 	}
 	if r.state.Version.Compare(s.Version) >= 0 {
-		// This router has already flooded that state or a newer one. Stopping here ends the flood.
+		// This router has already flooded the same or a newer state. Stopping here ends the flood.
 		return
 	}
 	m.resetIfRestarted(s.Router, r, s.Version.Incarnation)
@@ -311,24 +310,24 @@ func (m *Mesh) handleState(from Link, s *State, now time.Time) {
 	m.flood(from, &Message{States: []State{*s}})
 }
 
-// maxBumps limits how often a router raises its incarnation above one that the network remembers, which is needed after
-// its clock was set back. If higher ones keep appearing, another live router has the same name. That router may stop,
-// so the count resets after interestGrace.
+// maxBumps limits how often a router raises its incarnation above an incarnation that the network remembers. Such a bump is
+// needed after the router's clock was set back. If higher incarnations keep appearing, another live router has the same name. The
+// other router may stop, so the count resets after interestGrace.
 const maxBumps = 3
 
-// handleOwnState handles a state that carries this router's name. If it is newer than the real one, this router floods
-// its state with a higher version.
+// handleOwnState handles a received state that carries this router's name. If the received version is newer than the current
+// version, this router floods its real state with a still higher version.
 func (m *Mesh) handleOwnState(from Link, v Version, now time.Time) {
 	if now.Sub(m.lastBump) >= interestGrace {
 		m.bumps = 0
 	}
 	switch own := &m.own.state; {
 	case v.Incarnation > own.Version.Incarnation && m.bumps == maxBumps:
-		// Higher incarnations keep appearing, so a live router has the same name. Outbidding it would never end.
+		// Higher incarnations keep appearing, so a live router has the same name. The two routers would keep bumping forever.
 		m.changes.Conflicts = append(m.changes.Conflicts, m.links[from].peer)
 	case v.Incarnation > own.Version.Incarnation:
-		// The network remembers an earlier process with a higher incarnation. The other routers drop the interest when
-		// the incarnation changes, so all of it is sent again.
+		// The network remembers an earlier process with a higher incarnation. The other routers drop a router's interest when the
+		// incarnation changes, so resend the whole interest.
 		m.bumps++
 		m.lastBump = now
 		own.Version = Version{Incarnation: v.Incarnation + 1, Seq: 1}
@@ -345,7 +344,7 @@ func (m *Mesh) handleOwnState(from Link, v Version, now time.Time) {
 	}
 }
 
-// resetIfRestarted drops a router's interest if it has a new incarnation.
+// resetIfRestarted drops a router's interest if the router has a new incarnation.
 func (m *Mesh) resetIfRestarted(name string, r *router, incarnation uint64) {
 	if r.state.Version.Incarnation == incarnation {
 		return
@@ -354,11 +353,11 @@ func (m *Mesh) resetIfRestarted(name string, r *router, incarnation uint64) {
 	r.interest = interestSet{}
 }
 
-// resyncInterval rate-limits the hellos that request missing updates, since every update after a gap shows the same
-// gap.
+// resyncInterval rate-limits the hellos that request missing updates. Without the limit, every update that follows a gap would
+// trigger a Hello.
 const resyncInterval = 100 * time.Millisecond
 
-// handleUpdate applies and floods a change of a router's interest, if it is new.
+// handleUpdate applies and floods an update of a router's interest, unless the update is already known.
 func (m *Mesh) handleUpdate(from Link, w *InterestUpdate, now time.Time) {
 	r := m.routers[w.Router]
 	if r == m.own {
@@ -372,14 +371,14 @@ func (m *Mesh) handleUpdate(from Link, w *InterestUpdate, now time.Time) {
 		return
 	}
 	if w.From > r.interest.seq {
-		// An earlier update is missing. Applying this one would advance the sequence number past the gap.
+		// An earlier update is missing. Applying w would advance the sequence number past the gap.
 		if now.Sub(m.links[from].helloSent) > resyncInterval {
 			m.hello(from, now) // request the missing updates
 		}
 		return
 	}
 	r.interest.apply(w, func(address string, value uint64) {
-		// Otherwise reportInterest reports the whole set when the router becomes reachable.
+		// If r.reported is false, reportInterest reports the whole set when the router becomes reachable.
 		if r.reported {
 			m.changes.Interest = append(m.changes.Interest, Interest{Router: w.Router, Address: address, Value: value})
 		}
@@ -387,8 +386,8 @@ func (m *Mesh) handleUpdate(from Link, w *InterestUpdate, now time.Time) {
 	m.flood(from, &Message{Interest: []InterestUpdate{*w}})
 }
 
-// flood sends msg on every link but the one that it arrived on. It uses all links to a peer, because one of them may be
-// a dead connection to the peer's previous process.
+// flood sends msg on every link except from. If there are several links to one peer, flood uses all of the links, because a link
+// may be a dead connection to the peer's previous process.
 func (m *Mesh) flood(from Link, msg *Message) {
 	for _, l := range slices.Sorted(maps.Keys(m.links)) {
 		if l != from && m.links[l].peer != "" {

@@ -9,11 +9,11 @@ type Message struct {
 	Interest []InterestUpdate `json:"interest,omitempty"`
 }
 
-// Hello names its sender and lists the versions that it has, so that the receiver can send newer ones. It is the first
-// message on a connection, and is repeated periodically.
+// Hello names the sender and lists the sender's known versions, so that the receiver can respond with anything newer. Hello is
+// the first message on a connection, and is repeated every helloInterval.
 type Hello struct {
 	Router string            `json:"router"`
-	Peer   string            `json:"peer,omitempty"` // the receiver's name, once the sender knows it
+	Peer   string            `json:"peer,omitempty"` // the receiver's name, if known to the sender
 	Has    map[string]Digest `json:"has,omitempty"`  // by router, including the sender
 }
 
@@ -34,15 +34,15 @@ func (v Version) Compare(w Version) int {
 	return cmp.Or(cmp.Compare(v.Incarnation, w.Incarnation), cmp.Compare(v.Seq, w.Seq))
 }
 
-// State lists a router's neighbors and their costs. A link counts only if both ends list it.
+// State lists a router's neighbors and the cost of the link to each. A link is used only if both ends list each other.
 type State struct {
 	Router    string            `json:"router"`
 	Version   Version           `json:"v"`
 	Neighbors map[string]uint32 `json:"to"`
 }
 
-// InterestUpdate holds the current value of every address whose interest changed in (From, Seq]. If From is 0, it
-// replaces the router's whole interest.
+// InterestUpdate holds the current value of every address whose interest changed in the sequence numbers (From, Seq]. If From is
+// 0, the update replaces the router's whole interest.
 type InterestUpdate struct {
 	Router      string            `json:"router"`
 	Incarnation uint64            `json:"boot"`

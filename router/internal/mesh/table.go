@@ -26,7 +26,7 @@ type edge struct {
 type tree struct {
 	parent []int // -1 for the root and for unreachable routers
 	cost   []uint64
-	next   []int // this router's next hop; -1 if it is not on the path
+	next   []int // the next hop from this router, by destination; -1 if this router is not on the path
 }
 
 func newTable(self string, routers map[string]*router) *Table {
@@ -43,8 +43,7 @@ func newTable(self string, routers map[string]*router) *Table {
 			if !known {
 				continue
 			}
-			// A link counts only if both ends list it, because the last state of a dead router still lists its
-			// neighbors.
+			// A link counts only if both ends list each other, because the last state of a dead router still lists neighbors.
 			if _, both := routers[peer].state.Neighbors[name]; both {
 				t.edges[i] = append(t.edges[i], edge{other, max(cost, 1)})
 			}
@@ -70,16 +69,16 @@ func (t *Table) Reachable() []string {
 	return all
 }
 
-// Routers returns all known routers, including this one and unreachable ones, sorted.
+// Routers returns all known routers, sorted. The list includes this router and unreachable routers.
 func (t *Table) Routers() []string { return slices.Clone(t.names) }
 
-// Knows reports whether a router is known, even if it is unreachable.
+// Knows reports whether a router is known, reachable or not.
 func (t *Table) Knows(router string) bool {
 	_, known := t.index[router]
 	return known
 }
 
-// Neighbors returns a router's neighbors and their costs.
+// Neighbors returns a router's neighbors and the cost of the link to each.
 func (t *Table) Neighbors(router string) map[string]uint32 {
 	all := map[string]uint32{}
 	if i, ok := t.index[router]; ok {
@@ -128,10 +127,10 @@ type Branch struct {
 	Next      []Branch
 }
 
-// MulticastTree returns the tree from this router to the recipients, with one branch per neighbor, and the recipients
-// that are unreachable.
+// MulticastTree returns the tree from this router to the recipients, with one branch per neighbor, and the recipients that are
+// unreachable.
 //
-// Each copy of a message carries its branch, and transit routers follow it instead of their own tables. So even while
+// Each copy of a message carries a Branch, which transit routers follow instead of consulting their own tables. So even while the
 // tables disagree, no recipient gets two copies, no copy loops, and all copies to one recipient take the same path.
 func (t *Table) MulticastTree(to []string) (next []Branch, unreachable []string) {
 	tree := t.tree(t.self)
@@ -146,7 +145,7 @@ func (t *Table) MulticastTree(to []string) (next []Branch, unreachable []string)
 	return root.Next, unreachable
 }
 
-// branch returns a router's branch, and creates it and its ancestors if necessary.
+// branch returns a router's branch, creating the branch and any missing ancestors.
 func (t *Table) branch(root *Branch, x *tree, router int) *Branch {
 	if router == t.self {
 		return root
@@ -161,7 +160,7 @@ func (t *Table) branch(root *Branch, x *tree, router int) *Branch {
 	return &from.Next[len(from.Next)-1]
 }
 
-// tree returns the shortest paths from root. Concurrent callers may each compute it, with the same result.
+// tree returns the shortest paths from root, computing the tree on first use. Concurrent callers may each compute the same tree.
 func (t *Table) tree(root int) *tree {
 	if known := t.trees[root].Load(); known != nil {
 		return known
@@ -185,11 +184,12 @@ func (t *Table) newTree(root int) *tree {
 	for q := (&queue{{root, 0}}); q.Len() > 0; {
 		at := heap.Pop(q).(queueItem)
 		if done[at.router] {
-			// The router was queued again with a lower cost, and this item is the outdated one.
+			// This item is outdated, because the router was queued again with a lower cost.
 			continue
 		}
 		done[at.router] = true
-		// A child of this router is its own next hop. Every other router inherits the next hop of its parent.
+		// A child of this router is reached directly, so the next hop is the child. Any other router inherits the parent's next
+		// hop.
 		switch parent := x.parent[at.router]; {
 		case parent == t.self:
 			x.next[at.router] = at.router

@@ -8,11 +8,13 @@ import (
 	"github.com/posthouse/posthouse/router/common/store"
 )
 
-// ParseSource is ParseAddress for a source address. isSubscription says that the link asks for a durable or shared subscription
-// on a topic. Only such a subscription can have a list. Whether a queue of that name exists must not matter, or creating one
-// would change the meaning of another user's subscription.
+// ParseSource is like ParseAddress, but for a source address. isSubscription is true if the link asks for a durable or shared
+// subscription on a topic. Only such a subscription can have a comma-separated list of addresses.
+//
+// The result must not depend on whether a queue with that name exists. Otherwise, creating the queue would change the meaning of
+// another user's subscription.
 func ParseSource(spelling string, isSubscription bool) (ClientAddress, *amqp.Error) {
-	whole, _ := parseSpelling(spelling) // either parser below reports what is invalid
+	whole, _ := parseSpelling(spelling) // the parsers below report any error
 	mayBeList := (isSubscription || whole.Subscription != "") && whole.Type != store.QueueType
 	if mayBeList && isListSyntax(spelling) {
 		return parseList(spelling)
@@ -20,7 +22,7 @@ func ParseSource(spelling string, isSubscription bool) (ClientAddress, *amqp.Err
 	return ParseAddress(spelling)
 }
 
-// impliesList reports whether a part of a name between its commas shows that the client meant a list, and not one queue.
+// impliesList reports whether a comma-separated part of a name shows that the client meant a list, and not a single queue.
 func impliesList(part string) bool {
 	part = strings.TrimSpace(part)
 	return model.IsPattern(part) || strings.HasPrefix(part, "queue://") || strings.HasPrefix(part, "topic://")
@@ -36,7 +38,7 @@ func isListSyntax(spelling string) bool {
 	return model.IsList(addresses)
 }
 
-// parseList is ParseSource for a list. Each element can have any spelling, and a final ::NAME applies to the whole list.
+// parseList implements ParseSource for a list. Each element can have any spelling, and a final ::NAME applies to the whole list.
 func parseList(spelling string) (ClientAddress, *amqp.Error) {
 	if err := model.CheckListSize(spelling); err != nil {
 		return ClientAddress{}, amqp.Errorf(amqp.ErrCondInvalidField, "%v", err)
@@ -50,7 +52,8 @@ func parseList(spelling string) (ClientAddress, *amqp.Error) {
 		a, err := ParseAddress(strings.TrimSpace(element))
 		inheritsPrefix := err == nil && a.Type == store.AnyType && list.Type == store.TopicType
 		if inheritsPrefix {
-			// ActiveMQ writes the prefix once, as in topic://a,b.>, and some spellings are refused only after it.
+			// ActiveMQ writes the prefix only once, as in topic://a,b.>. Parse again with the prefix, because some spellings are
+			// refused only after a prefix.
 			a, err = ParseAddress("topic://" + a.Name)
 		}
 		if err != nil {
@@ -85,7 +88,7 @@ func checkList(list string) *amqp.Error {
 	return nil
 }
 
-// ErrComma refuses an address with a comma that is neither a queue's name nor a subscription's list.
+// ErrComma returns the error for an address that contains a comma, but is neither a queue's name nor a subscription's list.
 func ErrComma(address string) *amqp.Error {
 	return amqp.Errorf(amqp.ErrCondNotAllowed, "%.200q is not a queue, so a comma separates addresses, and such a list needs a durable or "+
 		"shared subscription; use one link for each address, or create the queue", model.QueueName(address))

@@ -1,8 +1,9 @@
-// Package naming says what the name of an address means: how clients may spell it, which names are reserved, and which
-// router owns a temporary address. It has no state, so all routers agree on a name without asking each other.
-// It also names the user of a connection.
+// Package naming interprets the names of addresses: how clients may spell an address, which names are reserved, and which router
+// owns a temporary address. The package has no state, so all routers agree on a name without communicating. The package also
+// determines the user name of a connection.
 //
-// A client's spelling goes through [ParseAddress] or [ParseSource] exactly once. Other functions take the canonical name.
+// A spelling is an address as the client wrote it, such as /queues/jobs. Each spelling must go through [ParseAddress] or
+// [ParseSource] exactly once. The other functions take the resulting canonical name, such as jobs.
 package naming
 
 import (
@@ -14,7 +15,8 @@ import (
 
 const maxAddress = 1024
 
-// EventsPrefix begins the addresses that only nodes publish to. Clients may subscribe to them, also durably.
+// EventsPrefix is the prefix of the addresses that only nodes publish to. Clients may subscribe to these addresses, durably or
+// not.
 const EventsPrefix = "$events."
 
 // CheckAddress returns an error if a is empty, too long, reserved or an invalid pattern or list.
@@ -27,7 +29,7 @@ func CheckAddress(a string) *amqp.Error {
 	case strings.HasPrefix(a, "$") && !strings.HasPrefix(a, EventsPrefix):
 		return amqp.Errorf(amqp.ErrCondNotFound, "address %q is reserved: client addresses cannot begin with $", a)
 	case model.IsUnbound(a):
-		// Receiving from this address needs no permission, so it must have neither links nor messages.
+		// Receiving from this address needs no permission, so the address must have neither links nor messages.
 		return amqp.Errorf(amqp.ErrCondNotAllowed, "address %.200q is reserved for queues without bindings; use another routing key", a)
 	case len(a) > maxAddress:
 		return amqp.Errorf(amqp.ErrCondInvalidField, "the address has %d bytes; the limit is %d", len(a), maxAddress)

@@ -12,26 +12,26 @@ import (
 	"github.com/posthouse/posthouse/router/common/store"
 )
 
-// Applications that were written for RabbitMQ, ActiveMQ or Artemis say in the address what they expect there. Taken
-// literally, each such address would be a topic of its own, which accepts and discards messages. So an address is either
-// given the meaning that it has at those brokers, or refused.
+// Applications that were written for RabbitMQ, ActiveMQ or Artemis encode in the address which kind of destination they expect,
+// as in /queues/jobs or queue://jobs. Taken literally, each such address would be a separate topic that silently accepts and
+// discards messages. So Posthouse either gives an address the same meaning as those brokers do, or refuses the address.
 
 // ClientAddress is the meaning of an address that a client has supplied.
 type ClientAddress struct {
-	// Name is the canonical address. It has yet to pass CheckAddress, and must not be parsed again.
+	// Name is the canonical address. The caller must still validate Name with CheckAddress, and must not parse Name again.
 	Name string
-	// Type is the type that the spelling asks for. Unless it is store.AnyType, it overrides capabilities and annotations.
+	// Type is the type that the spelling asks for. Any type other than store.AnyType overrides capabilities and annotations.
 	Type store.AddressType
 	// Subscription names a shared durable subscription on Name. It is empty for most addresses.
 	Subscription string
-	// HasComma means that the name was spelled with a comma. Unless it is a queue's, the caller must refuse it with ErrComma.
+	// HasComma is true if the name was spelled with a comma. Unless the name is a queue's, the caller must return ErrComma.
 	HasComma bool
-	// IsExchange means that it was spelled with ExchangesPath.
+	// IsExchange is true if the spelling began with ExchangesPath.
 	IsExchange bool
 }
 
-// rabbitPrefixes are those of RabbitMQ's address formats v2 and v1. They count only with their leading slash, as at RabbitMQ,
-// so that addresses such as "queue/a" remain available.
+// rabbitPrefixes are the prefixes of RabbitMQ's address formats v2 and v1. As in RabbitMQ, the leading slash is required, so that
+// addresses such as "queue/a" remain available.
 var rabbitPrefixes = [...]struct {
 	text    string
 	expects store.AddressType
@@ -81,7 +81,7 @@ func parseSpelling(spelling string) (ClientAddress, *amqp.Error) {
 	return parseActiveMQ(spelling)
 }
 
-// ExchangesPath begins RabbitMQ's addresses of exchanges.
+// ExchangesPath is the prefix of RabbitMQ's exchange addresses.
 const ExchangesPath = "/exchanges/"
 
 // parseExchange parses NAME[/KEY], the rest of an address after ExchangesPath.
@@ -127,18 +127,18 @@ func parseActiveMQ(spelling string) (ClientAddress, *amqp.Error) {
 	case queue == "":
 		return ClientAddress{}, errSpelling(spelling, "has no subscription name after ::")
 	case queue == address && a.Type != store.TopicType:
-		// An ordinary queue of Artemis has the name of its address.
+		// In Artemis, an ordinary queue has the same name as its address.
 		return ClientAddress{Name: address, Type: store.QueueType}, nil
 	}
-	// Any other queue of Artemis is a subscription on a topic.
+	// Any other Artemis queue corresponds to a subscription on a topic.
 	return ClientAddress{Name: address, Type: store.TopicType, Subscription: queue}, nil
 }
 
-// foreignSyntax describes a name that has a special meaning at ActiveMQ or Solace, and otherwise returns "". It also applies
-// without queue:// or topic://, because JMS clients give the type as a capability.
+// foreignSyntax describes the problem if a name has a special meaning in ActiveMQ or Solace, and otherwise returns "". The check
+// also applies to names without queue:// or topic://, because JMS clients give the type as a capability.
 func foreignSyntax(a ClientAddress) (problem string) {
 	name, options, hasOptions := strings.Cut(a.Name, "?")
-	// In a plain address, a question mark alone is no sign of ActiveMQ.
+	// In a plain address, a question mark alone does not indicate ActiveMQ's options.
 	if hasOptions && (a.Type != store.AnyType || strings.HasPrefix(options, "consumer.")) {
 		return fmt.Sprintf("has ActiveMQ's destination options; write %.200q, and use the limit max-active-consumers for an exclusive "+
 			"consumer, link credit for prefetch, and the link property posthouse:start for a retroactive consumer", name)

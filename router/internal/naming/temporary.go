@@ -8,13 +8,13 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// TemporaryPrefix begins the name of a temporary address, which is created for a link with a dynamic terminus (3.5.3,
-// 3.5.4):
+// TemporaryPrefix is the prefix of temporary addresses. A temporary address is created for a link with a dynamic terminus (AMQP
+// 1.0, 3.5.3 and 3.5.4):
 //
 //	_temp/<node>/<random>
 //
-// The name includes the router that owns the address, so every router can route a reply to it without waiting for an
-// announcement. Messages to temporary addresses are never stored.
+// The name includes the router that owns the address, so every router can route a reply without waiting for an announcement.
+// Messages to temporary addresses are never stored.
 const TemporaryPrefix = model.TemporaryPrefix
 
 // TemporaryOwner returns the router that created a temporary address, or "" if name is not a temporary address.
@@ -30,8 +30,8 @@ func TemporaryOwner(name string) string {
 	return node
 }
 
-// ListingName returns the name under which an address appears in listings. All temporary addresses of a router share one, because
-// they are many, and because anyone who knows one may send to it.
+// ListingName returns the name under which an address appears in listings. All temporary addresses of a router share one listing
+// name, because there are many, and because anyone who knows a full name may send to that address.
 func ListingName(name string) string {
 	if node := TemporaryOwner(name); node != "" {
 		return name[:len(TemporaryPrefix)+len(node)]
@@ -39,7 +39,8 @@ func ListingName(name string) string {
 	return name
 }
 
-// exclusiveMarker begins the random part of an exclusive address's name, so that every router can refuse receivers.
+// exclusiveMarker precedes the random part of an exclusive address, so that any router can tell from the name to refuse
+// receivers.
 const exclusiveMarker = "exclusive-"
 
 // NewTemporary returns a new name for a temporary address of a router. The name cannot be guessed.
@@ -51,8 +52,8 @@ func NewTemporary(node string, exclusive bool) string {
 	return name + strings.ToLower(rand.Text())
 }
 
-// IsExclusive reports whether name is a temporary address that belongs to the connection that created it: one that was
-// requested with the capability temporary-queue or temporary-topic.
+// IsExclusive reports whether name is a temporary address that belongs to the creating connection. An address is exclusive if the
+// client requested the capability temporary-queue or temporary-topic.
 func IsExclusive(name string) bool {
 	node := TemporaryOwner(name)
 	return node != "" && strings.HasPrefix(name[len(TemporaryPrefix)+len(node)+1:], exclusiveMarker)

@@ -10,8 +10,8 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// ClientID identifies a container that wants only one connection. It is the digest of the container-id, a slash and the
-// user, so the IDs of different users never conflict.
+// ClientID identifies an AMQP container that wants at most one connection. The ID consists of the digest of the container-id, a
+// slash and the user name, so the IDs of different users never conflict.
 type ClientID string
 
 // NewClientID returns the ID of a user's container.
@@ -25,21 +25,24 @@ func (id ClientID) user() string {
 	return user
 }
 
-// Holder is the connection that has a client ID. Its methods must not block.
+// Holder is the connection that holds a client ID. The methods must not block.
 type Holder interface {
-	// Probe ends the connection soon if its client is unreachable.
+	// Probe checks that the client is reachable, and ends the connection soon if not.
 	Probe()
-	// Displace closes the connection, because a later one has its ID.
+	// Displace closes the connection, because a later connection has taken the client ID.
 	Displace()
 }
 
-// ClientIDs gives each client ID to one connection among the routers that are in contact.
+// ClientIDs ensures that each client ID belongs to one connection, among the routers that can reach each other.
 //
-// A router grants an ID from its own knowledge and then announces the claim, so connecting needs neither a round trip
-// nor a quorum. Two routers can therefore grant one ID, at the same moment or during a partition. Each claim has a
-// time, and a router that learns of a later claim closes its own connection. Both routers compare the same two values,
-// so exactly one connection remains whatever their clocks say. The later one is preferred because the earlier one has
-// usually been abandoned by a client that failed over.
+// A router grants an ID if it knows of no claim to the ID, and then announces the new claim. Connecting therefore needs neither a
+// round trip nor a quorum, but two routers can grant the same ID, at the same moment or during a partition. To resolve that, each
+// claim has a timestamp, and a router that learns of a later claim closes the local connection. Both routers compare the same two
+// timestamps, so exactly one connection remains even if the clocks disagree. The later claim wins because the earlier connection
+// has usually been abandoned by a client that failed over.
+//
+// For example, during a partition router a grants an ID at time 100, and router b grants the same ID at time 105. When the
+// routers reconnect and exchange claims, a closes its client's connection.
 type ClientIDs struct {
 	peers *Peers
 
@@ -52,12 +55,12 @@ type claim struct {
 	time   int64 // Unix microseconds; positive
 }
 
-// Acquire gives id to h and reports whether it succeeded. If another connection has the ID, Acquire has that one probed
-// and waits until it ends or ctx is done.
+// Acquire gives id to h and reports whether that succeeded. If another connection holds the ID, Acquire requests a probe of that
+// connection, and waits until the ID is released or ctx is done.
 func (c *ClientIDs) Acquire(ctx context.Context, id ClientID, h Holder) bool {
 	for attempt := 0; !c.grant(id, h, false); attempt++ {
 		if attempt == 0 {
-			// The holder may be the dead connection of this same client. Have it probed once, wherever it is.
+			// The holder may be a dead connection of this same client. Probe the holder once, at whichever router has the claim.
 			c.probe(id)
 			c.peers.broadcast(func(p *peer) {
 				if p.clientIDs[id] != 0 {
@@ -73,10 +76,10 @@ func (c *ClientIDs) Acquire(ctx context.Context, id ClientID, h Holder) bool {
 	return true
 }
 
-// ForceAcquire gives id to h, and displaces any connection that has it.
+// ForceAcquire gives id to h, and displaces any connection that holds the ID.
 func (c *ClientIDs) ForceAcquire(id ClientID, h Holder) { c.grant(id, h, true) }
 
-// grant gives id to h if it is free or force is set.
+// grant gives id to h if the ID is free or force is set, and reports whether h got the ID.
 func (c *ClientIDs) grant(id ClientID, h Holder, force bool) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -94,7 +97,7 @@ func (c *ClientIDs) grant(id ClientID, h Holder, force bool) bool {
 	if old.holder != nil {
 		old.holder.Displace()
 	}
-	// The new claim must win against all known ones, even if another router's clock is ahead.
+	// The new claim must win against all known claims, even if another router's clock is ahead.
 	now := max(time.Now().UnixMicro(), latest+1)
 	c.local[id] = claim{h, now}
 	c.peers.broadcast(func(p *peer) { p.announceLocked(id, now) })
@@ -123,7 +126,8 @@ func (c *ClientIDs) probe(id ClientID) {
 	}
 }
 
-// dropClientIDs forgets the peer's claims if they came from in, whose control link is lost.
+// dropClientIDs is called when an inbound connection has lost its control link. If that connection is p.source, the peer's claims
+// are forgotten.
 func (p *peer) dropClientIDs(in *inbound) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -132,14 +136,15 @@ func (p *peer) dropClientIDs(in *inbound) {
 	}
 }
 
-// announceLocked queues a claim or a release, unless the peer may not know of its user.
+// announceLocked queues a claim, or a release if time is 0, unless the peer's grant excludes the ID's user.
 func (p *peer) announceLocked(id ClientID, time int64) {
 	if p.peers.local.Guard.Grant(p.name).AllowsUser(id.user()) {
 		p.clientIDUpdates[id] = time
 	}
 }
 
-// resend replaces the claims that a peer has, for a new control link or after the grants have changed.
+// resend queues all local claims for a peer, to replace the claims sent earlier. It is called for a new control link, and after
+// the grants have changed.
 func (c *ClientIDs) resend(p *peer) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -152,8 +157,8 @@ func (c *ClientIDs) resend(p *peer) {
 	}
 }
 
-// handleControl applies the claims and probes in a control message from a peer's inbound connection. It ignores those
-// for users that the peer is not granted (G13).
+// handleControl applies the claims and probes in a control message from a peer's inbound connection. Claims and probes for users
+// outside the peer's grant are ignored (G13).
 func (c *ClientIDs) handleControl(p *peer, from *inbound, m *control) {
 	if len(m.ClientIDs) == 0 && len(m.Probes) == 0 && !m.ResetClientIDs {
 		return
@@ -169,7 +174,7 @@ func (c *ClientIDs) handleControl(p *peer, from *inbound, m *control) {
 	var lost []ClientID
 	p.mu.Lock()
 	if p.source != from {
-		// The connection has been replaced or closed meanwhile, so its claims no longer count.
+		// The connection has been replaced or closed in the meantime, so ignore the claims.
 		p.mu.Unlock()
 		return
 	}
@@ -191,7 +196,7 @@ func (c *ClientIDs) handleControl(p *peer, from *inbound, m *control) {
 		}
 	}
 	p.mu.Unlock()
-	// Releasing locks every peer to announce it, so p.mu must be unlocked first.
+	// releaseLocked locks every peer to announce the release, so p.mu must be unlocked first.
 	for _, id := range lost {
 		c.local[id].holder.Displace()
 		c.releaseLocked(id)

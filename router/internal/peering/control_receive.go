@@ -9,17 +9,18 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/multicast"
 )
 
-// A router can have several inbound connections at once, during a handover or after it has reconnected.
+// A peer can have several inbound connections at once, during a handover or after a reconnect.
 //
 // Invariants:
 //
-//   - Only one of them, the source, supplies the router's state. An older connection never replaces a newer source.
-//   - The state ends with its source. The close of any other connection leaves it alone.
-//   - The links of a connection are accepted only after the earlier connections have drained or fallen silent, which
-//     keeps messages in order (G3).
+//   - Only one connection, called the source, supplies the peer's state. An older connection never replaces a newer source.
+//   - The state is dropped when the source closes. Closing any other connection does not affect the state.
+//   - The links of a connection are accepted only after the earlier connections have drained or fallen silent, which keeps
+//     messages in order (G3).
 
-// handleControl applies a control message. It ignores the message and returns false unless from is the source, or
-// becomes the source with this message. If the peer has been removed, a full message also aborts the connection.
+// handleControl applies a control message that arrived on the connection from. It ignores the message and returns false unless
+// that connection is the source, or becomes the source with this message. If the peer has been removed, a full message also
+// aborts the connection.
 func (p *peer) handleControl(from *inbound, c *control) bool {
 	p.mu.Lock()
 	// A connection becomes the source with its first, full message, unless a newer connection is the source already.
@@ -29,7 +30,8 @@ func (p *peer) handleControl(from *inbound, c *control) bool {
 		from.conn.Abort()
 		return false
 	}
-	// The list comes first, so that the Guard knows it before this node follows the sender's leaders.
+	// Apply the member list first, so that the Guard has the list before this node follows the leaders that the sender
+	// advertises.
 	if guard := p.peers.local.Guard; c.Members != nil && guard.Trusts(p.name) {
 		guard.LearnMembers(*c.Members)
 	}
@@ -44,7 +46,8 @@ func (p *peer) handleControl(from *inbound, c *control) bool {
 		p.clientAddresses = nil
 		clear(p.clientIDs)
 	}
-	// Only members lead groups, and clients must not take their passwords to any other router on its own word.
+	// Accept these fields only from trusted routers. Only members lead Raft groups, and an untrusted router must not be able to
+	// attract clients, and their passwords, by advertising a failover address.
 	trusted := p.peers.local.Guard.Trusts(p.name)
 	if c.Serve != nil && trusted {
 		p.services = maps.Clone(c.Serve)
@@ -52,7 +55,7 @@ func (p *peer) handleControl(from *inbound, c *control) bool {
 	if c.ClientAddresses != nil && trusted {
 		p.clientAddresses = c.ClientAddresses
 	}
-	// Routing messages count only while the router is a neighbor.
+	// Routing messages are ignored unless the peer is a neighbor.
 	hasMesh := len(c.Mesh) > 0 && p.meshLink != 0
 	if hasMesh {
 		p.peers.routing.receive(p.meshLink, c.Mesh)
@@ -75,7 +78,7 @@ func (p *peer) handleControl(from *inbound, c *control) bool {
 func (p *peer) handleTemporaries(c *control) {
 	t := p.peers.fwd.Temporaries
 	if c.Full {
-		// The router now reports its links again. Those that it omits expire.
+		// The peer is about to report all its links again. The links that are not reported will expire.
 		t.MarkStale(p.name, time.Now())
 	}
 	for name, linked := range c.Linked {
@@ -94,7 +97,7 @@ func (p *peer) handleAnycast(c *control) {
 	p.mu.Lock()
 	direct := p.direct
 	p.mu.Unlock()
-	// A router takes part only for the addresses that it is granted (G13).
+	// A peer may request and grant credit only for the addresses that its auth.Grant allows (G13).
 	grant := p.peers.local.Guard.Grant(p.name)
 	for name, s := range c.CreditRequests {
 		if x := anycast.At(p.peers.fwd.Table.Find(name)); x != nil && grant.AllowsAddress(name) {
@@ -119,10 +122,12 @@ func (p *peer) addInbound(in *inbound) {
 	p.inbounds = append(p.inbounds, in)
 }
 
-// afterEarlierInbounds calls accept once the router's earlier connections have been read to their end, so that nothing
-// on the new one overtakes them. An earlier connection that delivers nothing for multicast.FlushTimeout counts as ended.
-// The exception is one with a different start time: either the router has restarted and it will close soon, or two
-// routers have the same name (duplicate.go).
+// afterEarlierInbounds calls accept once the peer's earlier connections have been read to the end, so that messages on the new
+// connection cannot overtake older messages. An earlier connection that delivers nothing for multicast.FlushTimeout counts as
+// ended.
+//
+// That timeout does not apply to an earlier connection with a different start time. In that case, either the peer has restarted
+// and the old connection will close soon, or two routers have the same name (duplicate.go).
 func (p *peer) afterEarlierInbounds(in *inbound, accept func()) {
 	p.mu.Lock()
 	first := in.unblocked
@@ -138,8 +143,10 @@ func (p *peer) afterEarlierInbounds(in *inbound, accept func()) {
 	}
 }
 
-// waitLocked checks after multicast.FlushTimeout whether the connections before in have delivered more than received
-// bytes.
+// waitLocked makes an inbound connection wait multicast.FlushTimeout for the earlier connections. received is the current result
+// of earlierBytesLocked. If that count has grown when the timer fires, the wait continues. Otherwise the connection is unblocked,
+// unless two routers may have the peer's name. In that case the wait continues too, and the connection is refused after
+// Peers.duplicateTimeout.
 func (p *peer) waitLocked(in *inbound, received uint64) {
 	time.AfterFunc(multicast.FlushTimeout, func() {
 		p.mu.Lock()
@@ -158,12 +165,12 @@ func (p *peer) waitLocked(in *inbound, received uint64) {
 			p.mu.Unlock()
 			return
 		}
-		// The earlier connections are silent, or in has been unblocked already.
+		// The earlier connections are silent, or this connection has been unblocked already.
 		p.unblock(in)
 	})
 }
 
-// earlierBytesLocked returns the bytes received on the connections before in, not counting heartbeats.
+// earlierBytesLocked returns the bytes received on the peer's older inbound connections, not counting heartbeats.
 func (p *peer) earlierBytesLocked(in *inbound) (bytes uint64) {
 	const heartbeat = 8
 	for _, x := range p.inbounds {
@@ -175,7 +182,7 @@ func (p *peer) earlierBytesLocked(in *inbound) (bytes uint64) {
 	return bytes
 }
 
-// unblock accepts the deferred links of a connection. It is called with mu held and unlocks it.
+// unblock accepts the deferred links of a connection. The caller must hold mu, and unblock releases mu.
 func (p *peer) unblock(in *inbound) {
 	accepts := in.deferred
 	in.unblocked = true
@@ -186,8 +193,8 @@ func (p *peer) unblock(in *inbound) {
 	}
 }
 
-// removeInbound records that later connections need not wait for in any more. in itself is unblocked, because a link
-// for a large message may still be attached on it.
+// removeInbound removes a connection from p.inbounds, so that later connections no longer wait for it. The removed connection is
+// unblocked too, because the peer may still attach a link for a large message there.
 func (p *peer) removeInbound(in *inbound) {
 	p.mu.Lock()
 	in.unblocked = true
@@ -197,12 +204,12 @@ func (p *peer) removeInbound(in *inbound) {
 		p.mu.Unlock()
 		return
 	}
-	// Only the oldest remaining connection has none to wait for.
+	// Only the oldest remaining connection has no earlier connection to wait for.
 	p.unblock(p.inbounds[0])
 }
 
-// setSource makes in the connection whose state counts. It returns false if the peer has just been removed; the router
-// must then reconnect.
+// setSource makes an inbound connection the source, which supplies the peer's state. It returns false if the peer has just been
+// removed, in which case the other router must reconnect.
 func (p *peer) setSource(in *inbound) bool {
 	p.mu.Lock()
 	if p.removed {
@@ -216,7 +223,7 @@ func (p *peer) setSource(in *inbound) bool {
 	return true
 }
 
-// sourceClosed drops the router's state if it came from in, which has closed.
+// sourceClosed handles the close of an inbound connection. If that connection was the source, the peer's state is dropped.
 func (p *peer) sourceClosed(in *inbound) {
 	p.mu.Lock()
 	if p.source != in {
@@ -241,14 +248,14 @@ func (p *peer) updateRoute() {
 	p.mu.Lock()
 	direct, removed := p.direct, p.removed
 	p.mu.Unlock()
-	if !removed { // a new peer may have the same name
+	if !removed { // after a removal, a new peer may have the same name
 
 		p.peers.fwd.Table.SetPeerLink(p.name, direct)
 	}
 }
 
-// tryRemove marks the peer as removed and takes it out of the address table. It fails if there is a connection in
-// either direction.
+// tryRemove marks the peer as removed and deletes the peer's link from the address table. It returns false, and removes nothing,
+// if there is a connection in either direction.
 func (p *peer) tryRemove() bool {
 	p.peers.routeMu.Lock()
 	defer p.peers.routeMu.Unlock()
@@ -257,7 +264,7 @@ func (p *peer) tryRemove() bool {
 	removed := p.removed
 	p.mu.Unlock()
 	if removed {
-		p.peers.fwd.Table.SetPeerLink(p.name, nil) // updateRoute may not have run yet for its last connection
+		p.peers.fwd.Table.SetPeerLink(p.name, nil) // updateRoute may not have run yet for the last connection
 	}
 	return removed
 }

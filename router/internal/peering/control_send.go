@@ -6,15 +6,15 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Control state is sent as differences. Each change is recorded in one of the peer's update maps, and flushLocked sends
-// those as credit allows, so a value that changes twice in between is sent once. A new control link starts with the
-// full state.
+// Control state is sent as deltas. Each change is recorded in one of the peer's update maps, and flushLocked sends the maps as
+// credit allows. A value that changes twice between flushes is therefore sent only once. A new control link starts with the full
+// state.
 
-// resetControl starts to use a control link, and queues the full state for it.
+// resetControl switches to a new control link, and queues the full state.
 func (p *peer) resetControl(control *endpoint.Sender) {
 	p.mu.Lock()
 	if !p.removed {
-		// Updates for the previous link are dropped. The claims are queued again below, and credit requests repeat.
+		// Drop the updates for the previous link. The claims are queued again below, and credit requests are repeated anyway.
 		p.control = control
 		p.sentFull = false
 		clear(p.clientIDUpdates)
@@ -34,8 +34,8 @@ func (p *peer) resetControl(control *endpoint.Sender) {
 	})
 }
 
-// update records a change in the peer's unsent state, under mu, and sends it. It returns false, without calling change, if
-// p is nil or has no control link; resetControl then sends the full state later.
+// update calls change with mu held, and then sends the pending updates. It returns false without calling change if p is nil or
+// has no control link. In the second case, resetControl queues the full state when the next link is ready.
 func (p *peer) update(change func()) bool {
 	if p == nil {
 		return false
@@ -57,8 +57,8 @@ func (ps *Peers) broadcast(change func(*peer)) {
 	}
 }
 
-// sendDeleted sends that a temporary address to which the peer has links is gone. If the peer disconnects first, it
-// reports its links again when it returns.
+// sendDeleted tells the peer that a temporary address to which the peer has links was deleted. The notification may be lost in a
+// disconnect, but the peer then reports its links again after reconnecting.
 func (p *peer) sendDeleted(name string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -66,11 +66,12 @@ func (p *peer) sendDeleted(name string) {
 	p.flushLocked(nil)
 }
 
-// maxMeshMessages bounds the queued routing messages. A neighbor that misses some catches up after its next hello.
+// maxMeshMessages limits the queued routing messages. A neighbor that misses messages catches up after sending the next
+// mesh.Hello.
 const maxMeshMessages = 1 << 10
 
-// meshBatch returns the routing messages for one control message: few enough that the receiver has time for direct
-// messages in between.
+// meshBatch returns the prefix of messages to put in one control message. The batch is small, so that the receiver has time to
+// process direct messages between batches.
 func meshBatch(messages []*mesh.Message) []*mesh.Message {
 	const maxMessages = 30
 	size := 0
@@ -80,7 +81,7 @@ func meshBatch(messages []*mesh.Message) []*mesh.Message {
 				size += len(address)
 			}
 		}
-		// The first message is taken whatever its size, or it would never be sent.
+		// Always include the first message, because an oversized message would otherwise never be sent.
 		if i == maxMessages || (i > 0 && size > wire.MaxNameBytes) {
 			return messages[:i]
 		}
@@ -144,7 +145,8 @@ func (p *peer) flushLocked(b *endpoint.Batch) {
 	p.packets.Flush(p.peers.local, b)
 }
 
-// hasUpdatesLocked reports whether a control message is due. A member list is immutable, so its pointer shows a change.
+// hasUpdatesLocked reports whether a control message must be sent. Member lists are immutable, so comparing pointers detects a
+// change.
 func (p *peer) hasUpdatesLocked() bool {
 	return !p.sentFull || p.servesDirty || p.addressesDirty || len(p.linkedUpdates) > 0 ||
 		len(p.deletedUpdates) > 0 || len(p.creditRequests) > 0 || len(p.creditGrants) > 0 || len(p.meshMessages) > 0 ||

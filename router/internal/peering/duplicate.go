@@ -8,18 +8,18 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Two live routers can have the same name, usually because a machine was cloned. They differ in their start
-// time. The one that connected first stays, and the other is refused with an explanation. Package edgeserver handles
+// Two live routers can have the same name, usually because a machine was cloned. The start time (wire.PropStart) tells the two
+// apart. The router that connected first stays, and the other router is refused with an explanation. Package edgeserver handles
 // duplicate edges.
 
-// hasDuplicateLocked reports whether a connection before in has a different start time: the router has restarted, or
-// another one has its name.
+// hasDuplicateLocked reports whether a connection older than in has a different start time. If so, either the peer has restarted,
+// or two routers have the same name.
 func (p *peer) hasDuplicateLocked(in *inbound) bool {
 	return slices.ContainsFunc(p.inbounds, func(x *inbound) bool { return x.seq < in.seq && x.start != in.start })
 }
 
-// matchesInbound reports whether the router that accepted an outbound connection has the same start time as the oldest
-// inbound one, if there is one.
+// matchesInbound reports whether start, the start time of the router that accepted an outbound connection, matches the oldest
+// inbound connection. The result is true if there is no inbound connection.
 func (p *peer) matchesInbound(start uint64) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -30,7 +30,7 @@ func errDuplicateName(node string) *amqp.Error {
 	return amqp.Errorf(amqp.ErrCondNotAllowed, "another node named %q is already connected: %s", node, wire.DuplicateNameHint)
 }
 
-// refuseDuplicate closes the connection of the later of two routers with one name. Both ends log the error.
+// refuseDuplicate closes the connection of the later of two routers with the same name. Both ends log the error.
 func (in *inbound) refuseDuplicate() {
 	name := in.from.name
 	err := errDuplicateName(name)

@@ -9,8 +9,8 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// FailoverList returns the value of the failover-server-list property: the connected routers that accept clients with
-// the given scheme. It omits the hostname field, which clients would send as a virtual host.
+// FailoverList returns the value of the failover-server-list property: the connected routers that accept clients with the given
+// scheme. The entries omit the hostname field, because clients would send that value as a virtual host.
 func (ps *Peers) FailoverList(scheme string) []any {
 	var list []any
 	all := ps.all() // one snapshot, since a peer may be removed concurrently
@@ -25,7 +25,7 @@ func (ps *Peers) FailoverList(scheme string) []any {
 	return list
 }
 
-// clientAddress returns the peer's host:port for a scheme, or "" if it has none or is not connected.
+// clientAddress returns the peer's host:port for a scheme, or "" if the peer has no such address or is not connected.
 func (p *peer) clientAddress(scheme string) string {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -35,7 +35,7 @@ func (p *peer) clientAddress(scheme string) string {
 	return p.clientAddresses[scheme]
 }
 
-// clientAddresses returns the addresses to advertise for this router, which are none while it is drained or stopping.
+// clientAddresses returns the addresses to advertise for this router. The map is empty while the router is drained or stopping.
 func (ps *Peers) clientAddresses() map[string]string {
 	ps.mu.Lock()
 	defer ps.mu.Unlock()
@@ -45,7 +45,7 @@ func (ps *Peers) clientAddresses() map[string]string {
 	return ps.cfg.ClientAddresses
 }
 
-// SetDraining removes this router from the failover lists of the others, or puts it back.
+// SetDraining removes this router from the other routers' failover lists, or adds the router again if draining is false.
 func (ps *Peers) SetDraining(draining bool) {
 	ps.mu.Lock()
 	ps.draining = draining

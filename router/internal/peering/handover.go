@@ -11,21 +11,24 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/multicast"
 )
 
-// A connection that is tunneled through other routers is replaced as soon as a direct one is possible. Messages on the
-// old connection may still be in flight, perhaps on a slow link, and must be neither lost nor overtaken. So the new
-// connection is opened alongside, and takes over when the old one has drained:
+// A handover replaces a connection that is tunneled through other routers, as soon as a direct connection is possible. Messages
+// on the old connection may still be in flight, perhaps on a slow link, and must be neither lost nor overtaken. So the new
+// connection is opened in parallel, and takes over when the old connection has drained:
 //
 //	old  last copies of each priority, last packets | detach control link | outcomes, streams | close
 //	new  open, attach                               |                     | copies ...
 //
-// The other router responds to the detach after it has processed everything before it, and then accepts the new links
-// (peer.afterEarlierInbounds). Meanwhile new messages wait in the lanes of the neighbor.Link. Those are paused from the lowest
-// priority to the highest, so high-priority messages wait least.
+//  1. This router pauses the lanes of the neighbor.Link, and waits for each lane to write its last copies. New messages wait in
+//     the lanes. The lanes are paused from the lowest priority to the highest, so that high-priority messages wait least.
+//  2. This router pauses the waypoint packets in the same way, and then detaches the control link.
+//  3. The other router responds to the detach after processing all earlier frames, and then accepts the links of the new
+//     connection (peer.afterEarlierInbounds).
+//  4. The waiting messages move to the new connection. The old connection closes when its outcomes and streams have finished.
 
-// redialInterval is the average time between attempts to replace a tunneled connection with a direct one.
+// redialInterval is the average time between attempts to replace a tunneled connection with a direct connection.
 const redialInterval = time.Second
 
-// runOutbound waits until a connection and all its successors have ended, and returns the last one's error.
+// runOutbound waits until x and every connection that replaces x have ended, and returns the last connection's error.
 func (p *peer) runOutbound(ctx context.Context, x *outbound, conns *sync.WaitGroup) error {
 	// A cost of 0 means that x passes through other routers. A direct connection is never replaced.
 	for x.cost == 0 {
@@ -48,8 +51,7 @@ func (p *peer) runOutbound(ctx context.Context, x *outbound, conns *sync.WaitGro
 	return x.err
 }
 
-// dialBetter retries until it has a direct connection on which the router has identified itself. It returns nil if x
-// ends first.
+// dialBetter retries until there is a direct connection on which the peer has identified itself. It returns nil if x ends first.
 func (p *peer) dialBetter(ctx context.Context, x *outbound, conns *sync.WaitGroup) *outbound {
 	for {
 		select {
@@ -76,8 +78,7 @@ func (p *peer) dialBetter(ctx context.Context, x *outbound, conns *sync.WaitGrou
 		case <-next.done:
 		case <-x.done: // stop waiting: another tunneled path may be available
 		}
-		// If several cases were ready, the select above chose any of them. An identified connection is usable even if x
-		// has ended.
+		// If several cases were ready, the select above chose at random. An identified connection is usable even if x has ended.
 		select {
 		case <-next.identified:
 			return next
@@ -87,14 +88,15 @@ func (p *peer) dialBetter(ctx context.Context, x *outbound, conns *sync.WaitGrou
 	}
 }
 
-// dialDirect connects to the router without passing through others, and returns the cost. It returns nil if that fails.
+// dialDirect connects to the peer without passing through other routers, and returns the connection and the routing cost. The
+// connection is nil if dialing fails.
 func (p *peer) dialDirect(ctx context.Context) (net.Conn, uint32) {
 	if p.address() != "" {
 		if nc, err := p.dialAddress(ctx, p.peers.local.IdleTimeout); err == nil {
 			return nc, 1
 		}
 	}
-	// A tunnel to a neighbor, as through a connector, also passes through no other router.
+	// A tunnel to a neighbor, such as the tunnel of a connector, also counts as direct.
 	if cost := p.peers.tunnels.Cost(p.name); cost > 0 {
 		if nc, err := p.peers.tunnels.Dial(ctx, p.name); err == nil {
 			return nc, cost
@@ -112,8 +114,8 @@ func (p *peer) handOver(x, next *outbound) bool {
 	written := func(s *endpoint.Sender) func() bool {
 		return func() bool { p, _ := s.Queued(); return p == 0 }
 	}
-	// Pause each lane, and wait until its link has written what it holds. After one wait has timed out, the later ones
-	// are skipped, but all lanes are still paused.
+	// Pause each lane, and wait until the lane's link has written its queued messages. After one wait has timed out, the
+	// remaining waits are skipped, but all lanes are still paused.
 	progressing := true
 	for class := endpoint.PriorityLow; class <= endpoint.PriorityHigh; class++ {
 		lane := direct.Pause(class)
@@ -129,8 +131,8 @@ func (p *peer) handOver(x, next *outbound) bool {
 	})
 	select {
 	case <-next.done:
-		// The new connection has failed. This is the last point at which x can resume, because its control link is
-		// still attached.
+		// The new connection has failed. This is the last point at which x can resume, because x's control link is still
+		// attached.
 		p.mu.Lock()
 		p.packets.SetPaused(false)
 		p.flushLocked(nil)
@@ -139,7 +141,7 @@ func (p *peer) handOver(x, next *outbound) bool {
 		return false
 	default:
 	}
-	// The response proves that the router has processed everything before it. outbound.Detached then switches to next.
+	// The response to the detach proves that the peer has processed all earlier frames. outbound.Detached then switches to next.
 	control.Detach(true, nil)
 	progressing = progressing && x.wait(next, func() bool {
 		p.mu.Lock()
@@ -147,7 +149,7 @@ func (p *peer) handOver(x, next *outbound) bool {
 		return x.detached
 	})
 	if !progressing {
-		x.conn.Abort() // otherwise its remaining data could arrive after next's
+		x.conn.Abort() // otherwise data still in flight on x could arrive after data on next
 	}
 	return true
 }

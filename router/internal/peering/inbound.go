@@ -15,15 +15,15 @@ import (
 type inbound struct {
 	endpoint.BaseHandler
 	peers    *Peers
-	expected *peer // the router at the other end of the tunnel; nil without a tunnel
+	expected *peer // the router that dialed a tunneled connection; nil without a tunnel
 	from     *peer
 	conn     *endpoint.Conn
 	start    uint64 // the router's wire.PropStart
 	openedAt time.Time
 
 	// Guarded by from.mu.
-	seq       uint64   // orders the router's connections
-	deferred  []func() // link accepts that wait for earlier connections
+	seq       uint64   // orders the peer's inbound connections; higher is newer
+	deferred  []func() // functions that accept links once the earlier connections have drained
 	unblocked bool     // no earlier connection is left to wait for
 }
 
@@ -35,14 +35,14 @@ func (in *inbound) Opened(c *endpoint.Conn, remote *amqp.Open) {
 	case in.expected == nil && !in.peers.local.Guard.Trusts(n.name):
 		err = amqp.Errorf(amqp.ErrCondUnauthorizedAccess, "node %q is not a member, and must connect through a tunnel", n.name)
 	case in.expected == nil:
-		// A trusted router has dialed the listener directly. If routers do not prove their names, all are trusted.
-		// Admit checks the certificate and the limit on file descriptors.
+		// A trusted router has dialed the listener directly. (All routers are trusted in a network where routers do not prove
+		// their names.) Admit checks the certificate and the limit on file descriptors.
 		err = in.peers.Admit(c.NetConn(), n.name)
 	case in.expected != n:
-		// The open frame must name the router that the tunnel comes from.
+		// The open frame must name the router that the tunnel has reported as the dialer.
 		err = amqp.Errorf(amqp.ErrCondNotAllowed, "node %q connected through the tunnel of node %q", n.name, in.expected.name)
 	default:
-		// A tunneled connection has no socket of its own, so only the certificate is checked.
+		// A tunneled connection uses no file descriptor, so only the certificate is checked.
 		err = in.peers.verifyName(c.NetConn(), n.name)
 	}
 	if err != nil {
@@ -85,7 +85,7 @@ func (in *inbound) Attached(l endpoint.Link) {
 	in.from.afterEarlierInbounds(in, func() { r.Accept(response, wire.InboundCredit) })
 }
 
-// Delivered dispatches a message by its link, and returns the credit at once.
+// Delivered dispatches a message according to the link, and replenishes the link's credit at once.
 func (in *inbound) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
 	b := r.Conn().Batch()
 	switch x := r.Data().(type) {
@@ -113,22 +113,23 @@ func (in *inbound) message(link string, d *endpoint.Delivery, c *endpoint.Conn) 
 	}
 }
 
-// SenderState handles a copy that the other node has settled itself.
+// SenderState handles a copy that the sending node has settled.
 func (in *inbound) SenderState(r *endpoint.Receiver, ref endpoint.DeliveryRef, state amqp.DeliveryState, settled bool) {
 	if x, ok := r.Data().(*forward.Inbound); ok && settled {
 		x.SenderSettled(ref, state, r.Conn().Batch())
 	}
 }
 
-// Detached handles the detach of the control link, which ends a handover unless the link was lost: everything before it has
-// been processed.
+// Detached handles the end of the control link. Unless the link was lost, the detach completes a handover, because all earlier
+// frames have been processed.
 func (in *inbound) Detached(l endpoint.Link, d endpoint.Detached) {
 	switch {
 	case l.Data() != wire.LinkControl:
 	case d.Lost:
-		in.from.dropClientIDs(in) // after an idle timeout, Closed comes only when the wait for the router's close has ended too
+		// Do not wait for Closed, which after an idle timeout is delayed until the wait for the peer's close frame has ended too.
+		in.from.dropClientIDs(in)
 	default:
-		// The router is handing over, so its next connection may now be read.
+		// The peer is handing over, so the peer's next connection may be read.
 		in.from.removeInbound(in)
 	}
 }

@@ -1,10 +1,10 @@
 package peering
 
-// address returns the host:port of a member, or "" for a router that was discovered.
+// address returns the host:port of a member, or "" for a discovered router, which is a router that is not listed as a member.
 func (p *peer) address() string { return *p.addr.Load() }
 
-// SetPeers replaces Config.Peers. It connects to new members, and reconnects to those whose address has changed. A router
-// that is no longer listed counts as discovered, and is forgotten once it has gone.
+// SetPeers replaces Config.Peers. It connects to new members, and reconnects to members whose address has changed. A router that
+// is no longer listed is treated as a discovered router, and is forgotten once disconnected.
 func (ps *Peers) SetPeers(members []Peer) {
 	ps.membersMu.Lock()
 	defer ps.membersMu.Unlock()
@@ -18,13 +18,13 @@ func (ps *Peers) SetPeers(members []Peer) {
 		switch old := *p.addr.Swap(&address); {
 		case old == address:
 		case address == "":
-			// It is no longer a member. While it is connected, it stays as a discovered router.
+			// The peer is no longer a member, but stays as a discovered router while connected.
 			ps.forgetLocked(name)
 		case old == "":
-			// A discovered router has become a member. Its connections stay, but it can now be dialed directly.
+			// A discovered router has become a member. The existing connections stay, but a direct dial has become possible.
 			p.redial()
 		default:
-			// The member has moved, so its connections may lead to a machine that it has left.
+			// The member has moved, so the existing connections may lead to the member's former machine.
 			p.disconnect()
 			p.redial()
 		}
@@ -45,8 +45,8 @@ func (p *peer) disconnect() {
 	}
 }
 
-// applyTrust disconnects a router that has gained or lost the trust of a member. That drops the leaderships and client
-// addresses of a former member, and makes a new one send them again.
+// applyTrust disconnects the peer if the result of auth.Guard.Trusts has changed. Disconnecting drops the leaderships and client
+// addresses of a former member. It also makes a new member resend that state, which was ignored while the peer was untrusted.
 func (p *peer) applyTrust() {
 	trusted := p.peers.local.Guard.Trusts(p.name)
 	if p.trusted.Swap(trusted) != trusted {

@@ -12,12 +12,13 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// outbound handles a connection that this router has dialed. A peer has one, or two during a handover (handover.go).
+// outbound handles a connection that this router has dialed. A peer normally has one outbound, and has two during a handover
+// (handover.go).
 type outbound struct {
 	endpoint.BaseHandler
 	peer       *peer
 	conn       *endpoint.Conn
-	cost       uint32          // 0 if it passes through other routers
+	cost       uint32          // routing cost; 0 if the connection passes through other routers
 	identified chan struct{}   // closed when the other router has identified itself
 	done       chan struct{}   // closed when the connection has ended and err is set
 	ctx        context.Context // canceled when the connection ends
@@ -27,7 +28,7 @@ type outbound struct {
 	control         *endpoint.Sender
 	waypoint        *endpoint.Sender
 	direct          *neighbor.Link
-	unattachedLinks int  // links not attached yet
+	unattachedLinks int  // the number of links that still await the attach response
 	detached        bool // a link is gone, so the connection takes no new messages
 }
 
@@ -62,8 +63,8 @@ func (out *outbound) Opened(c *endpoint.Conn, remote *amqp.Open) {
 		return
 	}
 	if start, _ := remote.Properties[wire.PropStart].(uint64); !n.matchesInbound(start) {
-		// The two directions would lead to different processes with one name. If the router has only restarted, a later
-		// dial succeeds once its old connection has ended.
+		// The outbound and inbound connections would lead to different processes with the same name. If the peer has merely
+		// restarted, a later dial succeeds once the old inbound connection has ended.
 		c.Close(errDuplicateName(n.name))
 		return
 	}
@@ -111,11 +112,11 @@ func (out *outbound) Attached(l endpoint.Link) {
 		return
 	}
 	if neighbor.IsBulk(l) {
-		// Activation does not wait for bulk lanes, so missing does not count them.
+		// Activation does not wait for bulk lanes, so unattachedLinks does not count this link.
 		return
 	}
 	if name, _ := l.Data().(string); name != wire.LinkWaypoint && wire.IsPacketLink(name) {
-		return // the packet queue has attached it
+		return // a Raft group's link, which wire.PacketQueue attaches on demand
 	}
 	out.peer.mu.Lock()
 	switch l.Data() {
@@ -143,15 +144,15 @@ func (out *outbound) Credit(s *endpoint.Sender) {
 	}
 }
 
-// Outcome passes the outcome of a copy to its link.
+// Outcome passes the outcome of a copy to the neighbor.Link.
 func (out *outbound) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
 	if q, ok := s.Data().(*neighbor.Link); ok {
 		q.Outcome(o, s.Conn().Batch())
 	}
 }
 
-// Detached closes the connection, because its links work only together. The exceptions are bulk lanes, and the
-// control link during a handover.
+// Detached closes the connection, because the connection is unusable once a link has ended. The exceptions are bulk lanes, and
+// the control link during a handover.
 func (out *outbound) Detached(l endpoint.Link, d endpoint.Detached) {
 	if neighbor.IsBulk(l) {
 		neighbor.BulkDetached(l)
@@ -181,15 +182,15 @@ func (out *outbound) markDetached() {
 	n.switchOutbound()
 }
 
-// switchOutbound activates the next connection if the current one has ended and the next is ready. If there is no next
-// one, it deactivates the peer.
+// switchOutbound activates p.next if the current connection has ended and p.next is ready. If there is no next connection,
+// switchOutbound deactivates the peer.
 func (p *peer) switchOutbound() {
 	p.switchMu.Lock()
 	defer p.switchMu.Unlock()
 	p.mu.Lock()
 	out := p.out
 	next := p.next
-	// activate and deactivate take p.mu themselves. switchMu keeps them in order while it is released.
+	// activate and deactivate lock p.mu, so p.mu is released before each call. switchMu keeps the calls in order.
 	switch {
 	case out != nil && !out.detached: // still in use
 	case next != nil && next.unattachedLinks > 0: // messages wait until next is ready
@@ -225,16 +226,16 @@ func (p *peer) activate(x *outbound) {
 	p.flushLocked(nil)
 	p.mu.Unlock()
 	if before != nil {
-		// The messages that waited in the old connection's queues move to the new ones, in order (G3).
+		// Move the messages that waited in the old connection's queues to the new connection, in order (G3).
 		before.HandOver(x.direct)
 	}
-	p.updateRoute() // before the routing protocol uses it as a hop
+	p.updateRoute() // must precede updateNeighbor, which lets the routing protocol use the link as a hop
 	p.updateNeighbor()
 	p.peers.local.Logger.Info("node is connected", "node", p.name)
 	p.peers.changed()
 }
 
-// deactivate releases the messages for the router, because there is no connection to it any more.
+// deactivate handles the loss of the last outbound connection, and releases the messages that were queued for the peer.
 func (p *peer) deactivate() {
 	p.mu.Lock()
 	wasUp := p.upLocked()

@@ -9,8 +9,8 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// SendPacket routes a copy of a waypoint packet from this router or one of its edges. It returns false if there is no
-// path.
+// SendPacket routes a waypoint packet from this router or an attached edge. The packet is copied. SendPacket returns false if
+// there is no path.
 func (ps *Peers) SendPacket(from, to string, group uint32, packet []byte) bool {
 	if to == ps.local.Node {
 		ps.cfg.Deliver(from, bytes.Clone(packet))
@@ -22,14 +22,14 @@ func (ps *Peers) SendPacket(from, to string, group uint32, packet []byte) bool {
 	var header []byte
 	n := ps.find(to)
 	if n == nil {
-		// The destination may be an edge of another router, which passes the packet on.
+		// The destination may be an edge of another router, which then relays the packet.
 		n = ps.find(ps.fwd.Table.ParentOf(to))
 	}
 	if n == nil {
 		return false
 	}
 	if n.name != to || from != ps.local.Node {
-		// Without a header, the receiver takes the two ends of the connection for the sender and the destination.
+		// Without a header, the receiver assumes that the two ends of the connection are the sender and the destination.
 		header = wire.PacketHeader(from, to)
 	}
 	return n.sendPacket(group, header, packet)
@@ -57,14 +57,15 @@ func (ps *Peers) handlePacket(sender string, payload []byte) error {
 	return nil
 }
 
-// mayRelay reports whether a router may pass on packets from another node. A restricted router could forge them, so it
-// may relay only for edges, whose packets the members trust less than its own.
+// mayRelay reports whether the router sender may relay packets from another node. A router that is restricted by a grant could
+// forge such packets, so it may relay only for edges. That is safe because members trust an edge's packets less than the router's
+// own.
 func (ps *Peers) mayRelay(sender, from string) bool {
 	grant := ps.local.Guard.Grant(from)
 	return ps.local.Guard.Trusts(sender) || (grant != nil && !grant.Interior)
 }
 
-// Advertise announces that this router serves an address in the given term. Term 0 withdraws it.
+// Advertise announces that this router serves an address in the given term. Term 0 withdraws the announcement.
 func (ps *Peers) Advertise(address string, term uint64) {
 	ps.mu.Lock()
 	if term == 0 {
@@ -84,7 +85,7 @@ func (ps *Peers) served() map[string]uint64 {
 	return maps.Clone(ps.serves)
 }
 
-// services resolves all advertised addresses.
+// services returns the result of Resolve for every advertised address.
 func (ps *Peers) services() map[string]string {
 	all := ps.served()
 	for _, n := range ps.all() {

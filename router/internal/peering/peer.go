@@ -19,14 +19,15 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// peer is another interior router: the outbound connection to it, and the state received on its inbound connections.
+// peer represents another interior router. It holds the outbound connection to that router, and the state received on the inbound
+// connections.
 type peer struct {
 	peers   *Peers
 	name    string
 	addr    atomic.Pointer[string] // see address
 	trusted atomic.Bool            // see applyTrust
 	stop    context.CancelFunc     // ends dial; guarded by Peers.mu
-	wake    syncutil.Signal        // signals that a path, or a better one, may exist
+	wake    syncutil.Signal        // signals that a new or better path may exist
 	addedAt time.Time
 	guards  multicast.OrderGuards // for copies that originate at this peer
 
@@ -36,7 +37,7 @@ type peer struct {
 
 	mu      sync.Mutex
 	removed bool // the peer has been forgotten, and never connects again
-	// The outbound side. The connection and its links are nil while there is none.
+	// The outbound side. out, control and direct are nil while there is no outbound connection.
 	out             *outbound
 	next            *outbound // will take over from out
 	control         *endpoint.Sender
@@ -50,18 +51,18 @@ type peer struct {
 	probeUpdates    map[ClientID]bool                // unsent control.Probes
 	linkedUpdates   map[string]bool                  // unsent control.Linked
 	deletedUpdates  map[string]bool                  // unsent control.Deleted
-	creditRequests  map[string]anycast.CreditRequest // unsent, by address
-	creditGrants    map[string]int                   // unsent, by address
+	creditRequests  map[string]anycast.CreditRequest // unsent control.CreditRequests
+	creditGrants    map[string]int                   // unsent control.CreditGrants
 	packets         wire.PacketQueue
-	cost            uint32          // of out; 0 if it passes through other routers
+	cost            uint32          // routing cost of out; 0 if out passes through other routers
 	meshLink        mesh.Link       // 0 unless the peer is a neighbor
 	meshMessages    []*mesh.Message // unsent control.Mesh
 	// The inbound side.
 	inbounds        []*inbound         // open connections, oldest first
 	inboundSeq      uint64             // counts inbound connections
-	source          *inbound           // the newest one that has sent the full state, which the fields below hold
+	source          *inbound           // source is the newest connection that has sent the full state. The fields below hold that state.
 	services        map[string]uint64  // advertised address -> term
-	clientIDs       map[ClientID]int64 // the times of its claims
+	clientIDs       map[ClientID]int64 // the timestamps of the peer's claims
 	clientAddresses map[string]string  // by scheme
 }
 
@@ -80,7 +81,7 @@ func newPeer(m *Peers, cfg Peer) *peer {
 func (p *peer) dial(ctx context.Context) {
 	var conns sync.WaitGroup
 	defer conns.Wait()
-	refusal := "" // the last one logged
+	refusal := "" // the last refusal that was logged
 	syncutil.Retry(ctx, time.Second, p.wake, func() {
 		nc, cost, err := p.connect(ctx)
 		if err == nil {
@@ -90,7 +91,8 @@ func (p *peer) dial(ctx context.Context) {
 			return
 		}
 		p.peers.local.Logger.Debug("connection to node ended", "node", p.name, "error", err)
-		// A refusal needs the operator's attention, but it repeats with every dial, so only a new one is logged.
+		// A refusal needs the operator's attention, but repeats with every dial, so log a refusal only if it differs from the
+		// last.
 		if peerErr := new(endpoint.PeerError); errors.As(err, &peerErr) &&
 			peerErr.Err.Condition == amqp.ErrCondNotAllowed && peerErr.Error() != refusal {
 			refusal = peerErr.Error()
@@ -99,13 +101,13 @@ func (p *peer) dial(ctx context.Context) {
 	})
 }
 
-// connect dials the router's configured address, or else through a tunnel. It returns the cost of the connection, which
-// is 0 if it passes through other routers.
+// connect dials the peer's configured address, and falls back to a tunnel. The returned cost is 0 if the connection passes
+// through other routers.
 func (p *peer) connect(ctx context.Context) (nc net.Conn, cost uint32, err error) {
 	if p.address() != "" {
 		timeout := p.peers.local.IdleTimeout
 		if _, tunneled := p.peers.routing.next(p.name); tunneled {
-			// A path through the network exists, so wait less for an address that may be unreachable.
+			// A tunnel is available as a fallback, so use a shorter timeout for the address, which may be unreachable.
 			timeout /= 3
 		}
 		if nc, err = p.dialAddress(ctx, timeout); err == nil {
@@ -127,11 +129,11 @@ func (p *peer) dialAddress(ctx context.Context, timeout time.Duration) (net.Conn
 	return p.peers.cfg.Dial(ctx, Peer{Name: p.name, Address: p.address()})
 }
 
-// redial skips the current backoff if the router is disconnected or connected only through others.
+// redial skips the current backoff if the peer is disconnected, or is connected only through other routers.
 func (p *peer) redial() { p.wake.Notify() }
 
-// updateNeighbor tells the routing protocol whether the router is a neighbor: it has a direct outbound connection, and
-// its state has been received.
+// updateNeighbor tells the routing protocol whether the peer is a neighbor. A peer is a neighbor if the outbound connection is
+// direct and the peer's state has been received.
 func (p *peer) updateNeighbor() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -160,9 +162,9 @@ func (p *peer) isAlive() bool {
 	return p.source != nil || p.upLocked()
 }
 
-// traffic returns the traffic sent to a neighbor. bytes counts everything on the connections with it, including
-// tunneled data for other routers. messages counts the direct messages for it to deliver or forward; tunneled ones
-// count for their destination.
+// traffic returns the traffic sent to a neighbor. bytes counts everything on the connections with the neighbor, including
+// tunneled data for other routers. messages counts the direct messages for the neighbor to deliver or forward. A message on a
+// tunneled connection counts for the router at which that connection ends, and not for the neighbor that relays the bytes.
 func (p *peer) traffic() (messages, bytes uint64) {
 	p.mu.Lock()
 	out, control, direct := p.out, p.control, p.direct

@@ -18,21 +18,21 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// control is a message on a control link. The first one on each link is Full, and later ones hold changes.
+// control is a message on a control link. The first message on each link is Full, and later messages hold only changes.
 type control struct {
 	Full bool `json:"full,omitempty"` // replaces the sender's earlier state
-	// all addresses that the sender advertises, with terms; nil if unchanged
+	// Serve maps every address that the sender advertises to its term, or is nil if unchanged.
 	Serve map[string]uint64 `json:"serve"`
-	// whether the sender has links to the receiver's temporary addresses
+	// Linked reports, for temporary addresses of the receiver, whether the sender has links to the address.
 	Linked         map[string]bool                  `json:"linked,omitempty"`
 	Deleted        map[string]bool                  `json:"deleted,omitempty"`         // the sender's temporary addresses that are gone
 	CreditRequests map[string]anycast.CreditRequest `json:"credit_requests,omitempty"` // by anycast address
 	CreditGrants   map[string]int                   `json:"credit_grants,omitempty"`   // by anycast address
-	// ClientIDs holds the times of the sender's claims, or 0 for a released one.
+	// ClientIDs holds the timestamps of the sender's claims, or 0 for a released claim.
 	ClientIDs map[ClientID]int64 `json:"client_ids,omitempty"`
 	// ResetClientIDs withdraws the sender's earlier claims.
 	ResetClientIDs bool `json:"reset_client_ids,omitempty"`
-	// Probes holds the receiver's client IDs for which a connection to the sender is waiting.
+	// Probes asks the receiver to probe the holders of these client IDs, because a client at the sender is waiting for each ID.
 	Probes map[ClientID]bool `json:"probes,omitempty"`
 	// ClientAddresses is the sender's Config.ClientAddresses, or nil if unchanged.
 	ClientAddresses map[string]string `json:"client_addresses"`
@@ -50,19 +50,19 @@ type Config struct {
 	Peers []Peer
 	// Connectors are the addresses of routers whose names are not configured.
 	Connectors []Connector
-	// ClientAddresses is the host:port, by URL scheme, that other routers give their clients for failing over to this one.
+	// ClientAddresses is this router's host:port by URL scheme. Other routers offer these addresses to clients for failover.
 	ClientAddresses map[string]string
-	// DrainTimeout is how long a connection that is being replaced may make no progress before it is aborted.
+	// DrainTimeout is how long the old connection in a handover may make no progress before being aborted.
 	DrainTimeout time.Duration
 
 	// Dial connects to another router.
 	Dial func(ctx context.Context, p Peer) (net.Conn, error)
-	// Secure adds end-to-end TLS, if the network uses it, to a tunneled connection with the named router. It must not block.
-	// Without it a transit router could read the connection, or open one in another router's name.
+	// Secure adds end-to-end TLS to a tunneled connection with the named router, if the network uses TLS. Without that, a transit
+	// router could read the connection, or impersonate another router. Secure must not block.
 	Secure func(nc net.Conn, name string, dialed bool) net.Conn
-	// Admit reports whether a router that has identified itself may keep its connection. member is true for one of Peers.
+	// Admit reports whether an identified router may keep its connection. member is true if the router is listed in Peers.
 	Admit func(nc net.Conn, member bool) bool
-	// ServeEdge serves the connection of an edge router, whose preface has been read, until it ends.
+	// ServeEdge serves the connection of an edge router until the connection ends. The preface has already been read.
 	ServeEdge func(ctx context.Context, nc net.Conn)
 	// Deliver receives the packets for this router's waypoint. It must not block.
 	Deliver func(from string, packet []byte)
@@ -73,7 +73,7 @@ type Config struct {
 
 // Edges is peering's view of the edge routers that are attached to this router.
 type Edges interface {
-	// Evict disconnects the edge of that name, if there is one, because an interior router has the same name.
+	// Evict disconnects the named edge, if attached, because an interior router has the same name.
 	Evict(name string)
 	// SendPacket queues a waypoint packet for an edge. attached is false if the edge is not attached to this router.
 	SendPacket(from, edge string, packet []byte) (sent, attached bool)
@@ -123,7 +123,7 @@ func New(cfg Config) *Peers {
 	return m
 }
 
-// Connect attaches the components that were built on top of ps.
+// Connect sets the components that depend on ps, and therefore cannot be passed to New.
 func (ps *Peers) Connect(group *anycast.Group, edges Edges) {
 	ps.anycast = group
 	ps.edges = edges
@@ -146,10 +146,10 @@ func (ps *Peers) OrderGuards(name string) *multicast.OrderGuards {
 	return nil
 }
 
-// findOrAdd returns the peer of that name, adding and dialing it if it is new.
+// findOrAdd returns the named peer. A new peer is added and dialed.
 func (ps *Peers) findOrAdd(name string) *peer { return ps.add(Peer{Name: name}) }
 
-// add is findOrAdd with the address for a new peer.
+// add is like findOrAdd, but also sets the address of a new peer.
 func (ps *Peers) add(cfg Peer) *peer {
 	name := cfg.Name
 	ps.mu.Lock()
@@ -161,7 +161,7 @@ func (ps *Peers) add(cfg Peer) *peer {
 	known := maps.Clone(ps.all())
 	known[name] = n
 	ps.known.Store(&known)
-	if cfg.Address == "" { // a configured peer may well be down
+	if cfg.Address == "" { // a configured peer may be down, so adding that peer is not logged as a join
 		ps.local.Logger.Info("node joined the network", "node", name)
 	}
 	ps.edges.Evict(name)
@@ -169,9 +169,9 @@ func (ps *Peers) add(cfg Peer) *peer {
 	return n
 }
 
-// forget removes a discovered router that has gone. The router may be reconnecting at this moment, so a peer with a
-// connection is not removed, and a removed peer has left nothing in the address table by the time another one of its
-// name can be added.
+// forget removes a discovered router that has left the network. The router may be reconnecting concurrently, so forget takes two
+// precautions. A peer that has a connection is not removed. And a removed peer is cleared from the address table before a new
+// peer with the same name can be added.
 func (ps *Peers) forget(name string) {
 	ps.membersMu.Lock()
 	defer ps.membersMu.Unlock()
@@ -192,18 +192,18 @@ func (ps *Peers) forgetLocked(name string) {
 		n.stop()
 	}
 	ps.mu.Unlock()
-	if ps.tunnels.Cost(name) > 0 { // its tunnel came up meanwhile, and found the removed peer
+	if ps.tunnels.Cost(name) > 0 { // a tunnel came up in the meantime, and notified the removed peer
 		ps.findOrAdd(name)
 	}
 }
 
-// forgetUnknown removes the peers that are older than mesh.ForgetAfter and not in the topology, and the former members
-// that are unreachable. A peer that has a configured address or a connection stays (forget).
+// forgetUnknown removes the peers that are older than mesh.ForgetAfter and not in the topology, and the former members that are
+// unreachable. A peer that has a configured address or a connection stays (see forget).
 func (ps *Peers) forgetUnknown(known *mesh.Table, now time.Time) {
 	for name, n := range ps.all() {
 		removed := ps.local.Guard.Removed(name)
 		if removed && !ps.local.Guard.TrustsAll() {
-			n.disconnect() // a connection that was opening has escaped applyTrust
+			n.disconnect() // applyTrust misses a connection that was still opening
 		}
 		formerMemberGone := removed && !known.Reaches(name)
 		// A new peer gets time to appear in the topology.
@@ -245,7 +245,7 @@ func (ps *Peers) Run(ctx context.Context) {
 	wg.Wait()
 }
 
-// SetTemporaryLinked implements forward.Upstream. The state of an edge's address goes to the edge's interior router.
+// SetTemporaryLinked implements forward.Upstream. If owner is an edge, the update goes to the edge's interior router.
 func (ps *Peers) SetTemporaryLinked(owner, address string, linked bool) (localEdge bool) {
 	if ps.find(owner) == nil {
 		owner = ps.fwd.Table.ParentOf(owner)
@@ -281,7 +281,7 @@ func (ps *Peers) changed() {
 	ps.cfg.OnChange()
 }
 
-// identify returns the peer that sent an open frame, or the reason to refuse it.
+// identify returns the peer that sent an open frame, or the error with which to refuse the connection.
 func (ps *Peers) identify(remote *amqp.Open) (*peer, *amqp.Error) {
 	name, err := ps.local.CheckOpen(remote)
 	if err != nil {
@@ -322,13 +322,13 @@ func (ps *Peers) Direct(node string) bool {
 // Peer is the name and address of another member of the cluster.
 type Peer struct {
 	Name    string
-	Address string // host:port of its listener for routers
+	Address string // host:port of the member's listener for routers
 }
 
 // Connector is the configured address of another interior router whose name is not known in advance.
 type Connector struct {
-	Address string // host:port of its listener for routers
-	Cost    uint32 // routing cost, at least 1; the other end's listener may raise it
+	Address string // host:port of the other router's listener for routers
+	Cost    uint32 // routing cost, at least 1; the other router's listener may impose a higher cost
 }
 
 // Admit checks that the router or edge that has identified itself as name may use the connection.

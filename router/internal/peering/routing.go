@@ -12,9 +12,8 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// routing runs the link-state protocol of package mesh, and applies its results to the peers and the address table.
-// Events are posted from any goroutine, with any lock held. They are processed in order by run, or earlier by a caller
-// of Peers.Sync.
+// routing runs the link-state protocol of package mesh, and applies the results to the peers and the address table. Events may be
+// posted from any goroutine, with any lock held. The events are processed in order by run, or earlier by a caller of Peers.Sync.
 type routing struct {
 	peers *Peers
 	table atomic.Pointer[mesh.Table]
@@ -47,7 +46,8 @@ func (ps *Peers) SetInterest(address string, consumers uint64) {
 	ps.routing.post(func(core *mesh.Mesh, _ time.Time) { core.Set(address, consumers) })
 }
 
-// AdvertiseEdge announces that an edge attached to this router at since, by the edge's clock. 0 withdraws the announcement.
+// AdvertiseEdge announces that an edge is attached to this router. since is the attach time in Unix microseconds, by the edge's
+// clock, or 0 to withdraw the announcement.
 func (ps *Peers) AdvertiseEdge(edge string, since uint64) { ps.SetInterest(edgePrefix+edge, since) }
 
 // Topology implements multicast.Network.
@@ -59,9 +59,11 @@ func (r *routing) next(node string) (neighbor string, ok bool) {
 	return neighbor, ok
 }
 
-// Sync processes all posted events. The caller must hold no lock. A subscription is thus sent to the neighbors before
-// its client gets the attach response, and a neighbor's update is applied before the messages that follow it. So a
-// client that subscribes and then sends a request gets the reply, at any router.
+// Sync processes all posted events. The caller must hold no lock.
+//
+// Sync is called so that a subscription is sent to the neighbors before the client gets the attach response, and so that a
+// neighbor's update is applied before the messages that follow the update. As a result, a client that subscribes and then sends a
+// request gets the reply, at any router.
 func (ps *Peers) Sync() { ps.routing.step(time.Now(), false) }
 
 // post queues an event.
@@ -75,7 +77,7 @@ func (r *routing) post(f func(*mesh.Mesh, time.Time)) {
 // Defer implements multicast.Network.
 func (ps *Peers) Defer(f func()) { ps.routing.post(func(*mesh.Mesh, time.Time) { f() }) }
 
-// up reports a new neighbor to the protocol, and returns the ID of the link to it.
+// up reports a new neighbor to the protocol, and returns the ID of the link to the neighbor.
 func (r *routing) up(n *peer, cost uint32) mesh.Link {
 	r.mu.Lock()
 	r.last++
@@ -133,7 +135,7 @@ func (r *routing) step(now time.Time, isTick bool) {
 		f(r.core, now)
 	}
 	if isTick {
-		// A connection shows that a router is alive, whatever the protocol has heard from it.
+		// A connection proves that a router is alive, even if the protocol considers the router unreachable.
 		for name, n := range r.peers.all() {
 			if n.isAlive() {
 				r.core.MarkAlive(name, now)
@@ -147,7 +149,7 @@ func (r *routing) step(now time.Time, isTick bool) {
 	}
 }
 
-// applyOutput sends the protocol's messages, and applies its changes of topology and interest.
+// applyOutput sends the protocol's messages, and applies the changes of topology and interest.
 func (r *routing) applyOutput() {
 	out, changes := r.core.Take()
 	for _, x := range out {
@@ -174,8 +176,8 @@ func (r *routing) applyOutput() {
 	}
 	for _, x := range changes.Interest {
 		if edge, ok := strings.CutPrefix(x.Address, edgePrefix); ok {
-			// This is a claim to an edge, or its withdrawal. Either can change the edge's parent, so the links to the
-			// edge's temporary addresses are reported again.
+			// x.Router has announced or withdrawn an edge. Either can change the edge's parent (its interior router), so the
+			// links to the edge's temporary addresses are reported again.
 			r.peers.fwd.Table.SetParent(edge, x.Router, x.Value)
 			r.peers.fwd.Temporaries.EdgeAttached(edge)
 			continue
@@ -184,6 +186,7 @@ func (r *routing) applyOutput() {
 	}
 }
 
-// edgePrefix plus an edge's name is the address in which an interior router announces interest to claim that edge. The
-// value is the attach time. Other routers use it to route to the edge's temporary addresses.
+// edgePrefix, followed by an edge's name, is a pseudo-address. An interior router announces interest in that address to say that
+// the edge is attached there. The value is the attach time. Other routers use the announcement to route to the edge's temporary
+// addresses.
 const edgePrefix = "$edge/"

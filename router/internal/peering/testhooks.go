@@ -12,16 +12,16 @@ import (
 
 // This file exposes internal state to the tests that drive whole routers. Product code must not use it.
 
-// TestHooks inspects and manipulates a Peers. A method that names a router requires it to be known.
+// TestHooks inspects and manipulates a Peers. Unless stated otherwise, a router that is passed by name must be known.
 type TestHooks struct{ m *Peers }
 
 // Testing returns the hooks of ps.
 func (ps *Peers) Testing() TestHooks { return TestHooks{ps} }
 
-// Add makes a router known, as if the routing protocol had reported it.
+// Add makes a router known, as if reported by the routing protocol.
 func (h TestHooks) Add(name string) { h.m.findOrAdd(name) }
 
-// Forget removes a router unless it is configured or connected.
+// Forget removes a router that is neither configured nor connected.
 func (h TestHooks) Forget(name string) { h.m.forget(name) }
 
 // ForgetUnknown removes the routers that have not joined the topology by now.
@@ -42,7 +42,7 @@ func (h TestHooks) SetDuplicateTimeout(d time.Duration) { h.m.duplicateTimeout =
 
 // PeerState is a snapshot of the connections with another router.
 type PeerState struct {
-	// Out is the outbound connection in use, or nil. Switching is true while another one is being attached.
+	// Out is the outbound connection in use, or nil. Switching is true while the next connection is being attached.
 	Out       *outbound
 	Switching bool
 	Control   *endpoint.Sender

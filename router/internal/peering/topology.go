@@ -2,17 +2,17 @@ package peering
 
 import "slices"
 
-// NodeInfo describes an interior router as seen by this one.
+// NodeInfo describes an interior router as seen by the local router.
 type NodeInfo struct {
 	Name      string
 	Neighbors map[string]uint32 // link cost by neighbor
-	Path      []string          // from this router to it, both included; nil if unreachable
-	Cost      uint64            // of Path
-	Connected bool              // this router has a connection to it
-	Edges     []string          // the edges attached to it
+	Path      []string          // from the local router to Name, both included; nil if unreachable
+	Cost      uint64            // total cost of Path
+	Connected bool              // the local router has a connection to Name
+	Edges     []string          // the edges attached to Name
 }
 
-// Nodes returns all interior routers, including this one, sorted by name. connected says which ones are connected.
+// Nodes returns all interior routers, including the local router, sorted by name. connected is the result of Connected.
 func (ps *Peers) Nodes(connected map[string]bool) []NodeInfo {
 	table := ps.routing.table.Load()
 	edges := ps.fwd.Table.EdgesByParent()
@@ -33,8 +33,8 @@ func (ps *Peers) Nodes(connected map[string]bool) []NodeInfo {
 	return all
 }
 
-// Path returns the routers between two routers, both included, and the cost. It returns nil if no path is known. The
-// path from an edge is that of its interior router with one more hop.
+// Path returns the routers on the path between two routers, both included, and the path's cost. It returns nil if no path is
+// known. The path from an edge is the path from the edge's interior router, plus one hop.
 func (ps *Peers) Path(from, to string) (path []string, cost uint64) {
 	if parent := ps.fwd.Table.ParentOf(from); parent != "" && from != to {
 		if path, cost = ps.Path(parent, to); path == nil {
@@ -50,7 +50,7 @@ func (ps *Peers) Path(from, to string) (path []string, cost uint64) {
 	return path, cost
 }
 
-// Traffic calls visit for each neighbor, with the direct messages and the bytes sent to it on the current connections.
+// Traffic calls visit for each neighbor, with the number of direct messages and bytes sent on the current connections.
 func (ps *Peers) Traffic(visit func(node string, messages, bytes uint64)) {
 	for name, n := range ps.all() {
 		if messages, bytes := n.traffic(); bytes > 0 {

@@ -13,8 +13,8 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// newTunnels returns the tunnel manager. A router's neighbors are those that it reaches directly, at a configured
-// address or through a connector. It reaches all others through tunnels that start at a neighbor.
+// newTunnels returns the tunnel manager. A router's neighbors are the routers that it reaches directly, at a configured address
+// or through a connector. All other routers are reached through tunnels that start at a neighbor.
 func (ps *Peers) newTunnels() *tunnel.Manager {
 	cfg := ps.local
 	return tunnel.New(tunnel.Config{
@@ -24,7 +24,7 @@ func (ps *Peers) newTunnels() *tunnel.Manager {
 			if err == nil && ps.needsGrant(name, dialed) {
 				err = cfg.CheckGrant(nc, name, true)
 			}
-			// err is a *amqp.Error. Returning a nil one as an error would not be nil.
+			// err is a *amqp.Error, and a nil pointer would become a non-nil error if returned directly.
 			if err != nil {
 				return err
 			}
@@ -55,14 +55,14 @@ func (ps *Peers) newTunnels() *tunnel.Manager {
 	})
 }
 
-// needsGrant reports whether a neighbor must be admitted by a grant. For a router that is not a member, a neighbor that it has
-// dialed may be the only path to the grants.
+// needsGrant reports whether a neighbor must be admitted by a grant. The check is skipped if this router is not a member and has
+// dialed the neighbor, because that neighbor may be the only way to obtain the grants. A removed member is always checked.
 func (ps *Peers) needsGrant(name string, dialed bool) bool {
 	return !dialed || ps.local.Guard.Trusts(ps.local.Node) || ps.local.Guard.Removed(name)
 }
 
-// GrantsChanged disconnects the routers that are no longer admitted or trusted, sends the others a new member list, and
-// applies the new grants to the routes.
+// GrantsChanged disconnects the routers that are no longer admitted or trusted, sends any new member list to the remaining
+// routers, and applies the new grants to the routes.
 func (ps *Peers) GrantsChanged() {
 	if !ps.local.Guard.TrustsAll() {
 		for _, p := range ps.all() {
@@ -93,8 +93,9 @@ func (ps *Peers) runConnector(ctx context.Context, c Connector) {
 		if ctx.Err() != nil {
 			return
 		}
-		// Quick retries would flood the log. So log the first failure, and the end of an attempt that lasted. Also log the
-		// first refusal after those, because a peer that was down may come up with another version or certificate.
+		// Logging every retry would flood the log. So log only the first failure, and the end of a connection that was stable.
+		// Also log the first refusal after either event, because a peer that was down may come up with another version or
+		// certificate.
 		lasted := time.Since(start) > syncutil.StableAfter
 		refused := !lasted && !isNetworkError(err)
 		if !loggedFailure || lasted || (refused && !loggedRefusal) {
@@ -113,8 +114,8 @@ func isNetworkError(err error) bool {
 	return errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) || errors.Is(err, context.DeadlineExceeded)
 }
 
-// Accept serves a connection to the listener for routers until it ends. The preface says whether it is a tunnel
-// connection, an edge, or a plain inbound connection. cost is the minimum routing cost of a tunnel connection.
+// Accept serves a connection to the listener for routers until the connection ends. The preface distinguishes a tunnel
+// connection, an edge, and a plain inbound connection. cost is the minimum routing cost of a tunnel connection.
 func (ps *Peers) Accept(ctx context.Context, nc net.Conn, cost uint32) {
 	first, ok := ps.readPreface(ctx, nc)
 	if !ok {
@@ -134,7 +135,7 @@ func (ps *Peers) Accept(ctx context.Context, nc net.Conn, cost uint32) {
 	}
 }
 
-// AcceptEdge serves a connection to a listener that is only for edges, until it ends.
+// AcceptEdge serves a connection to an edge-only listener until the connection ends.
 func (ps *Peers) AcceptEdge(ctx context.Context, nc net.Conn) {
 	first, ok := ps.readPreface(ctx, nc)
 	if !ok {
@@ -148,7 +149,7 @@ func (ps *Peers) AcceptEdge(ctx context.Context, nc net.Conn) {
 	ps.cfg.ServeEdge(ctx, nc)
 }
 
-// readPreface reads the first bytes of a connection. If that fails, it closes the connection and returns false.
+// readPreface reads the first bytes of a connection. On failure, it closes the connection and returns false.
 func (ps *Peers) readPreface(ctx context.Context, nc net.Conn) (first []byte, ok bool) {
 	first = make([]byte, len(tunnel.Preface))
 	stop := context.AfterFunc(ctx, func() { nc.Close() })
@@ -164,9 +165,9 @@ func (ps *Peers) readPreface(ctx context.Context, nc net.Conn) (first []byte, ok
 	return first, true
 }
 
-// tunneledConfig returns the configuration of a tunneled connection. Its timeouts are long, because its heartbeats can
-// queue behind other traffic on a slow link. The tunnel itself detects the failure of any router on the path, and then
-// ends the connection.
+// tunneledConfig returns the configuration of a tunneled connection. The timeouts are long, because heartbeats can queue behind
+// other traffic on a slow link. Failures are still detected, because the tunnel ends the connection when any router on the path
+// fails.
 func (ps *Peers) tunneledConfig() endpoint.Config {
 	cfg := ps.local.PeerConfig()
 	cfg.IdleTimeout *= 20

@@ -37,7 +37,7 @@ func Sender(t testing.TB, r *Router, address string, o *goamqp.SenderOptions) *g
 	return s
 }
 
-// Receiver attaches a receiver on a new connection. A credit of -1 leaves the credit to the caller.
+// Receiver attaches a receiver on a new connection. With a credit of -1, the caller must issue credit manually.
 func Receiver(t testing.TB, r *Router, address string, credit int32) *goamqp.Receiver {
 	t.Helper()
 	rcv, err := Session(t, r).NewReceiver(Background(t), address, &goamqp.ReceiverOptions{Credit: credit})
@@ -50,7 +50,7 @@ func Receiver(t testing.TB, r *Router, address string, credit int32) *goamqp.Rec
 // Text returns the body of a message.
 func Text(m *goamqp.Message) string { return string(m.GetData()) }
 
-// Send publishes a message, and returns its outcome.
+// Send publishes a message, and returns the outcome.
 func Send(t testing.TB, s *goamqp.Sender, body string) goamqp.DeliveryState {
 	t.Helper()
 	receipt, err := s.SendWithReceipt(Background(t), goamqp.NewMessage([]byte(body)), nil)
@@ -77,7 +77,7 @@ func Receive(t testing.TB, r *goamqp.Receiver) *goamqp.Message {
 // Is reports whether a delivery state has the type T.
 func Is[T goamqp.DeliveryState](s goamqp.DeliveryState) bool { _, ok := s.(T); return ok }
 
-// PublishJobs publishes jobs numbered from up to to, without waiting for their outcomes.
+// PublishJobs publishes one job for each number in [from, to), without waiting for the outcomes.
 func PublishJobs(t *testing.T, s *goamqp.Sender, from, to int) (receipts []goamqp.SendReceipt) {
 	t.Helper()
 	for i := from; i < to; i++ {
@@ -100,7 +100,7 @@ func WantAllAccepted(t *testing.T, receipts []goamqp.SendReceipt) {
 	}
 }
 
-// A JobWorker accepts every message it receives and records its body.
+// A JobWorker accepts every message that arrives, and records the bodies in Got.
 type JobWorker struct {
 	mu   sync.Mutex
 	Got  []string
@@ -194,7 +194,7 @@ func WantForcedClose(t *testing.T, err error) {
 	}
 }
 
-// Consume accepts the messages numbered from to to-1, in order.
+// Consume receives and accepts the messages numbered [from, to), and fails the test unless they arrive in order.
 func Consume(t *testing.T, rcv *goamqp.Receiver, from, to int) {
 	t.Helper()
 	for i := from; i < to; i++ {
@@ -218,7 +218,7 @@ func SendAsync(s *goamqp.Sender, body string, settled bool) (err error) {
 	return err
 }
 
-// AddressedTo returns a message that names its address.
+// AddressedTo returns a message whose to field is address.
 func AddressedTo(address, body string) *goamqp.Message {
 	m := goamqp.NewMessage([]byte(body))
 	m.Properties = &goamqp.MessageProperties{To: &address}

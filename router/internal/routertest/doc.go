@@ -1,5 +1,6 @@
-// Package routertest runs whole routers for the tests of package router and of its components. It also has clients, a fake store
-// and a network in memory. Only external test packages can use it, because it imports router. They import it with a dot.
+// Package routertest runs whole routers for the tests of package router and its components. It also provides clients, a fake
+// store and an in-memory network. Because routertest imports router, only external test packages can use routertest. Tests use a
+// dot import:
 //
 //	Simulate(t, func(t *testing.T) {
 //		routers := Start(t, Plain, Plain)

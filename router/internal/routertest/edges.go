@@ -58,7 +58,7 @@ func DecodeFakePolicies(b []byte) (router.Policies, error) {
 	return p, err
 }
 
-// StartEdge runs an edge until the test ends. It prefers the first of its parents.
+// StartEdge runs an edge until the test ends. The edge prefers parents[0]. c may be nil.
 func StartEdge(t testing.TB, name string, c *Cutter, parents ...*Router) *Router {
 	t.Helper()
 	r := BuildEdge(t, name, c, parents...)
@@ -66,7 +66,7 @@ func StartEdge(t testing.TB, name string, c *Cutter, parents ...*Router) *Router
 	return r
 }
 
-// BuildEdge is like StartEdge, but leaves it to the caller to run the edge.
+// BuildEdge is like StartEdge, but does not run the edge.
 func BuildEdge(t testing.TB, name string, c *Cutter, parents ...*Router) *Router {
 	t.Helper()
 	return BuildEdgeWith(t, name, c, Plain, parents...)
@@ -93,11 +93,12 @@ func BuildEdgeWith(t testing.TB, name string, c *Cutter, change func(*router.Con
 	return r
 }
 
-// RunEdge runs an edge until the test ends. It returns when the edge is connected: to its first uplink, unless dialing
-// that one fails.
+// RunEdge runs an edge until the test ends, and returns when the edge is connected. The edge connects to the first uplink, unless
+// dialing the first uplink fails.
 func RunEdge(t testing.TB, r *Router) {
 	t.Helper()
-	// An edge also dials its next uplink if the first one is slow to answer, as it may be on a busy machine.
+	// An edge also dials the next uplink if the first is slow to answer, which can happen on a busy machine. Block those other
+	// dials until a dial has failed or the edge is connected.
 	held, release := context.WithCancel(context.Background())
 	defer release()
 	dial := r.Config.DialNode
@@ -125,7 +126,7 @@ func RunEdge(t testing.TB, r *Router) {
 	t.Cleanup(func() {
 		cancel()
 		wg.Wait()
-		// The uplink answers publishers, and so releases their messages, on goroutines that Run does not wait for.
+		// The uplink answers publishers, and thereby releases message memory, on goroutines that Run does not wait for.
 		if n := r.Forwarder.Budget.Used(); n != 0 {
 			what := fmt.Sprintf("edge %s releases the %d bytes left in its budget", r.Config.Node, n)
 			Eventually(t, what, func() bool { return r.Forwarder.Budget.Used() == 0 })
@@ -175,8 +176,8 @@ func (c PendingSubs) Next(t *testing.T) (j PendingSub) {
 	return j
 }
 
-// StartSubscriptionTest starts two nodes and an edge connected to the first. The test answers the stores' subscribe
-// requests.
+// StartSubscriptionTest starts two nodes, and an edge that is connected to the first node. The test must answer the stores'
+// subscribe requests, which arrive on joins.
 func StartSubscriptionTest(t *testing.T) (routers []*Router, e *Router, c *Cutter, joins PendingSubs) {
 	joins = make(PendingSubs, 10)
 	st := func() *FakeStore {

@@ -38,10 +38,10 @@ const AnnotationGap amqp.Symbol = "x-opt-posthouse-gap"
 
 // Limits of package forward that clients can observe.
 const (
-	MaxUnsettledLowMemory = 1024             // deliveries of one subscriber
+	MaxUnsettledLowMemory = 1024             // unsettled deliveries of one subscriber when memory is low
 	TempQueueFactor       = 10               // how many subscriber windows a temporary queue buffers
-	StuckTimeout          = 2 * time.Second  // for which one address may block an anonymous link
-	StaleLinkTimeout      = 10 * time.Second // for which an unreachable router's links keep a temporary address
+	StuckTimeout          = 2 * time.Second  // how long one address may block an anonymous link
+	StaleLinkTimeout      = 10 * time.Second // how long an unreachable router's links keep a temporary address alive
 )
 
 // LanesTo returns snapshots of r's links to another router that have the given target.
@@ -53,7 +53,8 @@ func LanesTo(r *Router, node, target string) []endpoint.LinkInfo {
 // PeerOf returns a snapshot of r's connections with another router.
 func PeerOf(r *Router, node string) peering.PeerState { return r.Peers.Testing().Peer(node) }
 
-// Metric returns the value of one of r's counters or gauges, given its name without the prefix and its label values.
+// Metric returns the value of a counter or gauge of r. name omits the prefix posthouse_router_, and labels holds the label
+// values.
 func Metric(t testing.TB, r *Router, name string, labels ...string) float64 {
 	t.Helper()
 	families, err := r.Config.Registerer.(prometheus.Gatherer).Gather()
@@ -92,7 +93,7 @@ func LinkOn(t testing.TB, r *Router, address string) router.LinkInfo {
 	return links[0]
 }
 
-// WantStallReason waits until the link on an address is stalled for that reason. An empty one means no stall.
+// WantStallReason waits until the link on an address is stalled for the given reason. An empty reason means not stalled.
 func WantStallReason(t testing.TB, r *Router, address, reason string) {
 	t.Helper()
 	Eventually(t, address+" has stall reason: "+reason, func() bool {
@@ -101,8 +102,8 @@ func WantStallReason(t testing.TB, r *Router, address, reason string) {
 	})
 }
 
-// CopiesSent waits until the routers have counted at least atLeast copies, and returns their count. A router counts a
-// copy after sending it, so the receiver can have it first.
+// CopiesSent waits until the routers have counted atLeast or more copies, and returns the count. The wait is needed because a
+// router counts a copy after sending, so the receiver can get the copy before the count changes.
 func CopiesSent(t *testing.T, atLeast int, routers ...*Router) (copies int) {
 	t.Helper()
 	Eventually(t, fmt.Sprint(atLeast, " copies are counted"), func() bool {
@@ -144,7 +145,7 @@ func FailoverList(t *testing.T, r *Router) []string {
 	return all
 }
 
-// ConnectionCount returns the number of r's connections of clients and edges that have opened, and have not been cleaned up.
+// ConnectionCount returns the number of client and edge connections at r that have opened, and have not been cleaned up.
 func ConnectionCount(r *Router) int {
 	edges, others := r.Clients.Testing().Connections()
 	return edges + others

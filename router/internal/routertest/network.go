@@ -35,24 +35,25 @@ var (
 	lastSimulatedPort atomic.Int32
 )
 
-// Simulate runs a test in virtual time, with a network in memory. A sleep then takes no time, and ends only when the
-// routers have done all that they can.
+// Simulate runs a test in virtual time, with an in-memory network. A sleep then takes no real time, and ends only when all the
+// routers' goroutines are blocked.
 //
-// Computing takes no virtual time, so a test of what something costs must not use it. The clock also stands still
-// while a goroutine spins or waits for a mutex.
+// Computation takes no virtual time, so a test that measures a cost must not use Simulate. The clock also stands still while a
+// goroutine spins or waits for a mutex.
 func Simulate(t *testing.T, test func(*testing.T)) {
 	testenv.Synctest(t, func(t *testing.T) {
 		leakChecked.Store(t, true) // Synctest finds leaks itself
 		defer leakChecked.Delete(t)
 		simulatedTests.Store(t, true)
 		defer simulatedTests.Delete(t)
-		// The clock stops after the last cleanup, and a goroutine that still sleeps then counts as leaked.
+		// The clock stops after the last cleanup, and a goroutine that is still sleeping then counts as leaked. Let such sleeps
+		// finish.
 		t.Cleanup(func() { time.Sleep(time.Second) })
 		test(t)
 	})
 }
 
-// SimulateSubtest is t.Run with a simulation for the subtest. A simulation cannot have subtests of its own.
+// SimulateSubtest is like t.Run, but runs the subtest with Simulate. A simulation cannot contain subtests.
 func SimulateSubtest(t *testing.T, name string, test func(*testing.T)) {
 	t.Run(name, func(t *testing.T) { Simulate(t, test) })
 }
@@ -62,7 +63,7 @@ func isSimulated(t testing.TB) bool {
 	return ok
 }
 
-// newSimulatedAddress returns an unused address. Its IP address is reserved for documentation, so no socket has it.
+// newSimulatedAddress returns an unused address. The IP address is reserved for documentation, so no real socket can conflict.
 func newSimulatedAddress() string {
 	address := net.TCPAddr{IP: net.IPv4(192, 0, 2, 1), Port: int(lastSimulatedPort.Add(1))}
 	return address.String()
@@ -121,7 +122,8 @@ func NewCutter() *Cutter {
 	return &Cutter{cut: map[[2]string]bool{}, conns: map[[2]string][]net.Conn{}}
 }
 
-// Cutter closes connections and refuses new ones. Its maps are keyed by the dialing node and the dialed address.
+// Cutter simulates network failures by closing connections and refusing new dials. The maps are keyed by the dialing node and the
+// dialed address.
 type Cutter struct {
 	mu    sync.Mutex
 	cut   map[[2]string]bool

@@ -43,7 +43,7 @@ func (w *RawConn) AwaitCredit() {
 	w.Check(err)
 }
 
-// Begin sends the first frame of a delivery; part sends the others.
+// Begin sends the first frame of a delivery. Part sends the remaining frames.
 func (w *RawConn) Begin(payload []byte) {
 	w.Write(&amqp.Transfer{DeliveryID: amqp.Some(w.NextID), DeliveryTag: []byte{byte(w.NextID)}, MessageFormat: amqp.Some(uint32(0)),
 		More: true}, payload...)
@@ -53,7 +53,7 @@ func (w *RawConn) Begin(payload []byte) {
 // Part sends a further frame of the current delivery.
 func (w *RawConn) Part(payload []byte, more bool) { w.Write(&amqp.Transfer{More: more}, payload...) }
 
-// SendAllBut starts a delivery and sends message up to its last remaining bytes or fewer, which it returns.
+// SendAllBut starts a delivery, and sends frames of message until at most remaining bytes are left. It returns the unsent bytes.
 func (w *RawConn) SendAllBut(message []byte, remaining int) (tail []byte) {
 	w.Begin(message[:FrameBytes])
 	for message = message[FrameBytes:]; len(message) > remaining; message = message[min(FrameBytes, len(message)):] {
@@ -73,13 +73,13 @@ func DialRaw(t *testing.T, r *Router, role amqp.Role, address string, window uin
 	return DialRawSource(t, r, role, &amqp.Source{Address: address}, window)
 }
 
-// DialRawSource is DialRaw with a whole source.
+// DialRawSource is like DialRaw, but takes a complete source.
 func DialRawSource(t *testing.T, r *Router, role amqp.Role, source *amqp.Source, window uint32) *RawConn {
 	t.Helper()
 	return DialRawAttach(t, r, &amqp.Attach{Role: role, Source: source, Target: &amqp.Target{Address: source.Address}}, window)
 }
 
-// DialRawAttach is DialRaw with a whole attach.
+// DialRawAttach is like DialRaw, but takes a complete attach frame.
 func DialRawAttach(t *testing.T, r *Router, a *amqp.Attach, window uint32) *RawConn {
 	t.Helper()
 	return DialRawContainer(t, r, func(address net.Addr) string { return fmt.Sprint("wire", address) }, a, window)
@@ -126,7 +126,7 @@ const FrameBytes = 32 << 10
 
 const capabilitySoleConnection amqp.Symbol = "sole-connection-for-container"
 
-// DialJMS sends the open and the begin of Qpid JMS. user is empty for an anonymous client.
+// DialJMS connects, and sends the same open and begin frames as Qpid JMS. user is empty for an anonymous client.
 func DialJMS(t *testing.T, r *Router, user, clientID string, properties map[amqp.Symbol]any) *RawConn {
 	t.Helper()
 	nc, err := DialPort(t, r.Config.Clients)
@@ -156,7 +156,8 @@ func DialJMS(t *testing.T, r *Router, user, clientID string, properties map[amqp
 	return w
 }
 
-// Admitted reads the router's open. If that announces a refusal, it must be the one for a client ID in use.
+// Admitted reads the router's open frame, and reports whether the client was admitted. A refusal for any reason other than a
+// client ID in use fails the test.
 func Admitted(w *RawConn) bool {
 	w.T.Helper()
 	open, _ := NextFrame[*amqp.Open](w)
@@ -184,7 +185,7 @@ func ConnectJMS(t *testing.T, r *Router, user, clientID string) *RawConn {
 	return w
 }
 
-// DialClient connects a client that can send any attach and any payload. It is closed with the test.
+// DialClient connects a client that can send any attach and any payload. The client is closed when the test ends.
 func DialClient(t *testing.T, r *Router) *endpointtest.Client {
 	t.Helper()
 	return DialEndpoint(t, r.Config.Clients.Addr(), endpoint.Config{})
@@ -215,7 +216,7 @@ func RawSender(t *testing.T, c *endpointtest.Client, address string, mode amqp.S
 	return s
 }
 
-// OutcomeOf sends a payload, and waits for its outcome.
+// OutcomeOf sends a payload, and waits for the outcome.
 func OutcomeOf(t *testing.T, s *endpointtest.Sender, payload []byte) amqp.DeliveryState {
 	t.Helper()
 	state, err := s.Transfer(Background(t), endpoint.Outgoing{Tail: payload})

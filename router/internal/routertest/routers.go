@@ -38,7 +38,8 @@ func NewRouter(cfg router.Config) (*Router, error) {
 // Ledger returns the ledger that charges the router's clients.
 func (r *Router) Ledger() *account.Ledger { return r.Clients.Testing().Ledger() }
 
-// Start runs a fully connected network with one router for each function, which adjusts that router's configuration.
+// Start runs a fully connected network with one router for each function in change. Each function adjusts the configuration of
+// the corresponding router. The routers are named a, b, c and so on.
 func Start(t testing.TB, change ...func(*router.Config)) []*Router {
 	t.Helper()
 	routers := Build(t, change...)
@@ -49,12 +50,13 @@ func Start(t testing.TB, change ...func(*router.Config)) []*Router {
 // leakChecked holds the running tests that already have a goroutine leak check, or that must not get one.
 var leakChecked sync.Map
 
-// Build is like Start, but leaves it to the caller to run the routers.
+// Build is like Start, but does not run the routers.
 func Build(t testing.TB, change ...func(*router.Config)) []*Router {
 	t.Helper()
-	// Check once per test. Its first routers are stopped last, and may still be starting when others are built.
+	// Check for leaks only once per test. The routers that a test builds first are stopped last, and may still be starting
+	// goroutines when later routers are built.
 	if _, known := leakChecked.LoadOrStore(t, true); !known {
-		t.Cleanup(func() { leakChecked.Delete(t) }) // t would keep its routers on the heap
+		t.Cleanup(func() { leakChecked.Delete(t) }) // a reference to t would keep the test's routers on the heap
 		before := goleak.IgnoreCurrent()
 		t.Cleanup(func() { goleak.VerifyNone(t, before) })
 	}
@@ -97,7 +99,7 @@ func Build(t testing.TB, change ...func(*router.Config)) []*Router {
 	return routers
 }
 
-// Run runs the routers for as long as the test takes, and returns when they have converged.
+// Run runs the routers until the test ends, and returns when the routers have converged.
 func Run(t testing.TB, routers []*Router) {
 	t.Helper()
 	ctx, cancel := context.WithCancel(context.Background())
@@ -113,9 +115,9 @@ func Run(t testing.TB, routers []*Router) {
 	Eventually(t, "the routers have converged", func() bool { return Converged(routers) })
 }
 
-// Converged reports whether every router has a route to every other router, has received a control message from it,
-// and agrees with it on its neighbours. Router.Connected is not enough: it covers only the outgoing connection, and is
-// true before that connection is in the routing table.
+// Converged reports whether, for every pair of routers, the first has a route to the second, has received a control message from
+// the second, and knows the second's current neighbors. Router.Connected is not enough, because it covers only the outbound
+// connection, and is true before that connection is in the routing table.
 func Converged(routers []*Router) bool {
 	for _, r := range routers {
 		for _, other := range routers {
@@ -141,7 +143,7 @@ func Converged(routers []*Router) bool {
 	return true
 }
 
-// RoutedConn returns r's outgoing connection to a node once the routing table uses it, and nil until then.
+// RoutedConn returns r's outbound connection to a node, or nil if the routing table does not use that connection yet.
 func RoutedConn(r *Router, node string) *peering.TestingConn {
 	if p := PeerOf(r, node); p.Out != nil && r.Forwarder.Paths.Link(node) == p.Direct {
 		return p.Out
@@ -152,7 +154,7 @@ func RoutedConn(r *Router, node string) *peering.TestingConn {
 // Topology returns r's view of the network, after r has updated its routes to match.
 func Topology(r *Router) *mesh.Table { return r.Peers.Testing().Topology() }
 
-// Plain leaves a configuration as it is.
+// Plain leaves a configuration unchanged.
 func Plain(*router.Config) {}
 
 // WithJobs sets the distribution of the address "jobs".
@@ -228,7 +230,7 @@ func Network(t *testing.T, n int, links [][2]int, change func(*router.Config)) (
 	return routers, c
 }
 
-// NeverIdle keeps a subscriber active once it has taken a message, however slow the machine is.
+// NeverIdle keeps a subscriber active after its first message, however slow the machine is.
 func NeverIdle(c *router.Config) { c.Testing.ActiveTicks = 1 << 40 }
 
 // Password is the password of every user.

@@ -143,7 +143,7 @@ func (s *FakeStore) Policies() []byte {
 // EndToEnd gives all addresses the policy `settlement: end-to-end`.
 func EndToEnd(c *router.Config) { c.Store = &FakeStore{IsEndToEnd: true} }
 
-// WithStore gives a router the store.
+// WithStore returns a configuration change that sets the router's store to s.
 func WithStore(s *FakeStore) func(*router.Config) { return func(c *router.Config) { c.Store = s } }
 
 // A SelectiveStore stores only messages for the address "kept".
@@ -166,7 +166,8 @@ type StoredPublish struct {
 	Err   error
 }
 
-// ReadingStore returns a store that reads every message in full and leaves the result to the test.
+// ReadingStore returns a store that reads every message in full, and sends the message to the returned channel. The test must
+// then complete the publish.
 func ReadingStore() (*FakeStore, chan StoredPublish) {
 	kept := make(chan StoredPublish, 100)
 	return &FakeStore{Admission: store.Admission{Kind: store.Durable}, OnPublish: func(p store.Publish) {
@@ -202,7 +203,7 @@ func ReadingStore() (*FakeStore, chan StoredPublish) {
 	}}, kept
 }
 
-// QueueStore records its subscriptions.
+// QueueStore is a FakeStore that records subscribe requests and the resulting subscriptions.
 type QueueStore struct {
 	FakeStore
 	mu       sync.Mutex

@@ -90,7 +90,7 @@ func (s *FakeSubscription) Get(f func() string) string {
 	return f()
 }
 
-// HasCredit waits until the link has reported that credit.
+// HasCredit waits until LinkCredit, formatted in decimal, equals want.
 func (s *FakeSubscription) HasCredit(t *testing.T, want string) {
 	t.Helper()
 	s.Has(t, "credit", want, func() string { return fmt.Sprint(s.LinkCredit) })
@@ -141,17 +141,17 @@ func Payload(body string) []byte {
 type StoredLink struct {
 	*RawConn
 	Sub    *FakeSubscription
-	Router *Router // the one that the client is connected to
+	Router *Router // the router that the client is connected to
 }
 
-// Deliver has the store deliver a message for each body, numbered from 1.
+// Deliver makes the store deliver a message for each body, with sequence numbers from 1.
 func (l StoredLink) Deliver(bodies ...string) {
 	for i, body := range bodies {
 		l.Sub.Consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: uint64(i + 1)}, Payload: Payload(body)})
 	}
 }
 
-// WantOutcomes waits for the link's end, and checks the outcomes that the store has got.
+// WantOutcomes waits for the link to end, and checks the outcomes that the store has received.
 func (l StoredLink) WantOutcomes(t *testing.T, want string) {
 	t.Helper()
 	Eventually(t, "the link ends", func() bool { return l.Sub.Get(func() string { return l.Sub.Detached }) != "" })

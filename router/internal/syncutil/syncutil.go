@@ -28,11 +28,11 @@ func (s *Set[T]) Add(x T) {
 	s.all[x] = struct{}{}
 }
 
-// Remove removes x, if it is present.
+// Remove removes x, if present.
 func (s *Set[T]) Remove(x T) { s.RemoveIf(x, func(T) bool { return true }) }
 
-// RemoveIf removes x if idle returns true. idle runs under the set's lock, so a goroutine that makes x busy and then calls
-// Add never loses it.
+// RemoveIf removes x if idle returns true. idle runs under the set's lock, so if another goroutine makes x busy and then calls
+// Add, x is certain to end up in the set.
 func (s *Set[T]) RemoveIf(x T, idle func(T) bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -56,7 +56,7 @@ func (s *Set[T]) List() []T {
 	return slices.AppendSeq(make([]T, 0, len(s.all)), maps.Keys(s.all))
 }
 
-// Signal wakes a goroutine that receives from it. Notifications that arrive in between are merged into one.
+// Signal is a channel that wakes the receiving goroutine. Notifications that arrive between two receives are coalesced.
 type Signal chan struct{}
 
 // NewSignal returns a signal without a pending notification.
@@ -65,8 +65,8 @@ func NewSignal() Signal { return make(Signal, 1) }
 // Notify wakes the receiver. It never blocks.
 func (s Signal) Notify() { tick.Wake(s) }
 
-// Retry calls connect repeatedly until ctx is done. The pause between calls has jitter, and doubles from 50 ms up to limit.
-// A call that lasts more than StableAfter resets it. wake, which may be nil, ends a pause early.
+// Retry calls connect repeatedly until ctx is done. The backoff between calls has jitter, and doubles from 50 ms up to limit. A
+// call that lasts longer than StableAfter resets the backoff. wake, which may be nil, ends a pause early.
 func Retry(ctx context.Context, limit time.Duration, wake Signal, connect func()) {
 	const minBackoff = 50 * time.Millisecond
 	for backoff := minBackoff; ctx.Err() == nil; backoff = min(2*backoff, limit) {
@@ -86,7 +86,8 @@ func Retry(ctx context.Context, limit time.Duration, wake Signal, connect func()
 // StableAfter is how long a connection must last to count as a success.
 const StableAfter = 5 * time.Second
 
-// Without returns a copy of list that lacks its element x. A list that other goroutines read may be appended to, but not changed.
+// Without returns a copy of list without the element x, which must be present. The copy is needed because a list that other
+// goroutines read may be appended to, but must not be modified in place.
 func Without[T comparable](list []T, x T) []T {
 	i := slices.Index(list, x)
 	return slices.Concat(list[:i], list[i+1:])

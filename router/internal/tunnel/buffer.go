@@ -11,10 +11,11 @@ import (
 	"github.com/posthouse/posthouse/router/internal/syncutil"
 )
 
-// bufferAccount counts the unread bytes of all streams of a router.
+// bufferAccount counts the bytes that a router has received on all its streams and has not yet read.
 //
-// Each of thousands of streams may buffer 256 KiB, which is yamux's smallest window, and a transit router cannot refuse
-// those bytes. So when the total exceeds the limit, the stream with the most is reset, and its ends reconnect.
+// Each of thousands of streams may buffer 256 KiB, which is yamux's smallest window, and a transit router cannot refuse those
+// bytes. So when the total exceeds the limit, the stream with the most unread bytes is reset, and the routers at the ends of that
+// stream reconnect. For example, 256 stalled streams fill the default limit of 64 MiB.
 type bufferAccount struct {
 	limit int64
 	count func(bytes int64) // Config.Count
@@ -39,7 +40,7 @@ func (h *bufferAccount) resetLargest() {
 			largest = n
 		}
 	}
-	// The readers of several tunnels may pick the same stream. untrack returns true to only one of them.
+	// The readers of several tunnels may pick the same stream. untrack returns true to only one reader.
 	if worst != nil && worst.untrack() {
 		worst.tunnel.cfg.Logger.Warn("reset a stream because unread data exceeds the tunnel memory limit; its receiver is too slow",
 			"neighbor", worst.tunnel.neighbor, "bytes", largest, "limit", h.limit)
@@ -50,13 +51,14 @@ func (h *bufferAccount) resetLargest() {
 	}
 }
 
-// stream is a yamux stream with memory accounting and fair writes. It returns os.ErrDeadlineExceeded for timeouts,
-// because the AMQP engine uses deadlines to wake its reader and treats other errors as fatal.
+// stream is a yamux stream that counts its unread bytes and shares the tunnel's socket fairly with other streams. A timeout is
+// returned as os.ErrDeadlineExceeded, because the AMQP engine uses deadlines to wake its reader and treats other errors as fatal.
 type stream struct {
 	*yamux.Stream
 	tunnel *tunnel
 
-	// The router's total changes together with buffered, so that a stream is out of it when any call to Close returns.
+	// mu guards buffered and untracked. The router's total is updated under mu too, so that the total no longer includes the
+	// stream's bytes when any call to Close returns.
 	mu        sync.Mutex
 	buffered  int64
 	untracked bool
@@ -72,7 +74,7 @@ func (k *tunnel) track(s *yamux.Stream) *stream {
 	return x
 }
 
-// onReceived counts bytes that have arrived.
+// onReceived counts bytes that have arrived, and resets a stream if the router's total exceeds the limit.
 func (s *stream) onReceived(bytes int64) {
 	var total int64
 	s.mu.Lock()
@@ -81,13 +83,13 @@ func (s *stream) onReceived(bytes int64) {
 		total = s.tunnel.buffers.add(bytes)
 	}
 	s.mu.Unlock()
-	// resetLargest locks every stream, including this one, so it runs after the unlock.
+	// resetLargest locks every stream, including s, so s.mu must be released first.
 	if total > s.tunnel.buffers.limit {
 		s.tunnel.buffers.resetLargest()
 	}
 }
 
-// onRead uncounts bytes that were read.
+// onRead subtracts bytes that were read from the count of unread bytes.
 func (s *stream) onRead(bytes int64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -104,7 +106,7 @@ func (s *stream) bufferedBytes() int64 {
 	return s.buffered
 }
 
-// untrack stops counting. It returns false if counting had already stopped.
+// untrack removes the stream from the tunnel and from the bufferAccount. It returns false if the stream was already untracked.
 func (s *stream) untrack() bool {
 	s.mu.Lock()
 	was := s.untracked
@@ -120,8 +122,8 @@ func (s *stream) untrack() bool {
 	return true
 }
 
-// meteredConn counts the bytes on a tunnel's connection and inspects its yamux frame headers. The session has one
-// writing goroutine, which writes one frame per call, and one reading goroutine.
+// meteredConn counts the bytes on a tunnel's connection, and parses the yamux frame headers to track each stream's unread bytes
+// and send window. The yamux session has one reading goroutine and one writing goroutine, which writes one frame per call.
 type meteredConn struct {
 	net.Conn
 	tunnel  *tunnel
@@ -185,7 +187,7 @@ func (c *meteredConn) frame() {
 	}
 	x, ok := c.tunnel.streams.Load(binary.BigEndian.Uint32(c.head[4:]))
 	if !ok || kind > frameWindow {
-		return // the stream is not tracked, or the frame is a ping or go-away, which belongs to the session
+		return // The stream is not tracked, or the frame is a ping or go-away, which belongs to the session.
 	}
 	switch s := x.(*stream); {
 	case flags&flagReset != 0:

@@ -6,9 +6,10 @@ import (
 
 // watch closes the tunnel when nothing has arrived from the neighbor for timeout.
 //
-// yamux's own keepalive times ping responses and writes, which on a slow link queue behind data for far longer than
-// failure detection may take. So each end sends pings, and any incoming byte counts as a sign of life. TCP
-// acknowledgements do not count, because the kernel sends them even while the router hangs.
+// yamux's own keepalive puts a time limit on ping responses and on writes. On a slow link, both queue behind data for far longer
+// than failure detection may take. So each end sends pings (every 750 ms with the default timeout of 3 s), and any incoming byte
+// shows that the neighbor is alive. TCP acknowledgments do not count, because the neighbor's kernel sends them even while the
+// router hangs.
 func (k *tunnel) watch(timeout time.Duration) {
 	ticker := time.NewTicker(timeout / checksPerTimeout)
 	defer ticker.Stop()
@@ -29,11 +30,11 @@ func (k *tunnel) watch(timeout time.Duration) {
 				return
 			}
 		}
-		// Ping blocks, so it runs on its own goroutine and cannot delay the checks. At most one runs at a time.
+		// Ping blocks, so it runs on a separate goroutine to avoid delaying the checks. At most one ping is outstanding.
 		select {
 		case pings <- struct{}{}:
 			go func() {
-				_, _ = k.session.Ping() // only the ping matters, not its response
+				_, _ = k.session.Ping() // the neighbor only needs to receive the ping
 				<-pings
 			}()
 		default:
@@ -44,5 +45,5 @@ func (k *tunnel) watch(timeout time.Duration) {
 // checksPerTimeout is the number of pings and liveness checks in one Config.Timeout.
 const checksPerTimeout = 4
 
-// SetWriteDeadline does nothing, because yamux closes the connection when a write times out.
+// SetWriteDeadline does nothing, because yamux would close the connection when a write times out.
 func (c *meteredConn) SetWriteDeadline(time.Time) error { return nil }

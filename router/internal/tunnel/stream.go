@@ -13,7 +13,7 @@ import (
 	"github.com/libp2p/go-yamux/v5"
 )
 
-// maxVia limits the hops of a stream, which could loop while routes converge.
+// maxVia limits the number of transit routers of a stream, because a stream could loop while routes converge.
 const maxVia = 64
 
 // Dial opens a connection to another router within Config.Timeout. It returns ErrNoRoute if this router knows no path.
@@ -23,15 +23,16 @@ func (c *Manager) Dial(ctx context.Context, router string) (net.Conn, error) {
 	return c.open(ctx, request{From: c.cfg.Router, To: router}, "")
 }
 
-// open opens a stream to the next hop for q. The next hop must not be from, the previous one.
+// open opens a stream to the next hop toward q.To, sends q and waits for the reply. from is the previous hop, if any. open
+// returns ErrNoRoute rather than send the request back there.
 func (c *Manager) open(ctx context.Context, q request, from string) (net.Conn, error) {
-	// A tunnel to the destination itself needs no route.
+	// If the destination is a neighbor with an open tunnel, no route is needed.
 	next := q.To
 	ok := c.to(q.To) != nil
 	if !ok {
 		next, ok = c.cfg.Next(q.To)
 	}
-	// While routes converge, the next hop may be a router that the stream has passed.
+	// While routes converge, the next hop may be a router that the stream has already crossed.
 	if !ok || next == from || slices.Contains(q.Via, next) {
 		return nil, fmt.Errorf("%s: %w from router %s", q.To, ErrNoRoute, c.cfg.Router)
 	}
@@ -44,14 +45,14 @@ func (c *Manager) open(ctx context.Context, q request, from string) (net.Conn, e
 		return nil, fmt.Errorf("router %s: %w", next, err)
 	}
 	s := k.track(raw)
-	// write and read take no context, so closing the stream is what interrupts them.
+	// write and read take no context, so the stream is closed to interrupt them.
 	stop := context.AfterFunc(ctx, func() { s.Close() })
 	var r reply
 	if err = write(s, &q); err == nil {
 		err = read(s, &r)
 	}
 	if !stop() {
-		// ctx has ended and closes the stream, even if the reply has arrived.
+		// ctx has ended, so the stream is being closed even if the reply has arrived.
 		err = errors.Join(context.Cause(ctx), err)
 	} else if err == nil && r.Error != "" {
 		err = errors.New(r.Error)
@@ -69,7 +70,7 @@ func IsStream(nc net.Conn) bool {
 	return ok
 }
 
-// BytesAcked returns the bytes that the neighbor has acknowledged for all streams of the tunnel.
+// BytesAcked returns the number of bytes that the neighbor has acknowledged on the whole tunnel, not only on this stream.
 func (s *stream) BytesAcked() (bytes uint64, ok bool) { return s.tunnel.bytesAcked(), true }
 
 func (s *stream) Read(b []byte) (int, error) {
@@ -87,7 +88,7 @@ func (s *stream) Close() error {
 	return s.Stream.Close()
 }
 
-// tunnelTo returns the tunnel to a neighbor, and opens one if necessary. Concurrent callers share one dial.
+// tunnelTo returns the tunnel to a neighbor, and opens the tunnel if necessary. Concurrent callers share one dial.
 func (c *Manager) tunnelTo(ctx context.Context, neighbor string) (*tunnel, error) {
 	for {
 		if k := c.to(neighbor); k != nil {
@@ -134,8 +135,8 @@ func (c *Manager) connect(ctx context.Context, neighbor string) (*tunnel, error)
 	if err != nil {
 		return nil, err
 	}
-	// The tunnel outlives this dial, so it runs under the context of Run. Run clears running under mu before it waits
-	// for dialed, so it cannot miss this tunnel.
+	// The tunnel outlives this dial, so it runs under the context of Run. Run clears c.running under c.mu before waiting for
+	// c.dialed, so Run cannot return while this tunnel is open.
 	c.mu.Lock()
 	running := c.running
 	if running != nil && running.Err() == nil {
@@ -156,7 +157,8 @@ func (c *Manager) connect(ctx context.Context, neighbor string) (*tunnel, error)
 	return k, nil
 }
 
-// serveStream accepts or relays a stream that a neighbor has opened. If full is set, it refuses the stream.
+// serveStream accepts or relays a stream that a neighbor has opened. If full is set, the tunnel is at Config.MaxStreams, and the
+// stream is refused.
 func (c *Manager) serveStream(ctx context.Context, k *tunnel, in net.Conn, full bool) {
 	defer in.Close()
 	var q request
@@ -164,7 +166,7 @@ func (c *Manager) serveStream(ctx context.Context, k *tunnel, in net.Conn, full 
 		return
 	}
 	if full {
-		// The refusal is a reply instead of a reset, so that the dialer learns the reason.
+		// Refuse with a reply instead of a reset, so that the dialer learns the reason.
 		_ = in.SetWriteDeadline(time.Now().Add(c.cfg.Timeout))
 		_ = write(in, &reply{Error: fmt.Sprintf("router %s accepts at most %d streams from router %s. %s",
 			c.cfg.Router, c.cfg.MaxStreams, k.neighbor, remedy)})
@@ -177,8 +179,8 @@ func (c *Manager) serveStream(ctx context.Context, k *tunnel, in net.Conn, full 
 		}
 		return
 	}
-	// This is a transit router. It replies only after the rest of the path has, so success means that the destination
-	// has accepted.
+	// This is a transit router. It replies only after the next hop has replied, so a successful reply means that the destination
+	// has accepted the stream.
 	out, err := c.openNextHop(ctx, k, q)
 	if err != nil {
 		_ = write(in, &reply{Error: err.Error()})
@@ -221,10 +223,10 @@ func join(ctx context.Context, a, b net.Conn) {
 // relayBuffers holds the copy buffers of relay.
 var relayBuffers = sync.Pool{New: func() any { return new([32 << 10]byte) }}
 
-// relay copies from one stream to another. Most streams are idle, so it holds a buffer only while there is data.
+// relay copies from one stream to another. Most streams are idle, so relay holds a buffer only while there is data to copy.
 func relay(to, from net.Conn) {
 	for {
-		if _, err := from.Read(nil); err != nil { // yamux blocks even on an empty read
+		if _, err := from.Read(nil); err != nil { // in yamux, even an empty read waits for data
 			return
 		}
 		b := relayBuffers.Get().(*[32 << 10]byte)

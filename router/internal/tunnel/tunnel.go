@@ -25,32 +25,32 @@ type Config struct {
 	Incarnation uint64 // differs at each start, and between two routers with the same name
 	Network     string // routers of other networks are refused
 
-	// Check verifies that the peer of nc may use the given router name. dialed is set if this router opened
-	// the connection. If Check is nil, any name is accepted.
+	// Check verifies that the peer of nc may use the given router name. dialed is true if this router opened the connection. If
+	// Check is nil, any name is accepted.
 	Check func(nc net.Conn, router string, dialed bool) error
-	// Prepare, if not nil, is called with each connection to a neighbor before it is used.
+	// Prepare, if not nil, is called with each connection to a neighbor before the handshake.
 	Prepare func(nc net.Conn)
-	// BytesAcked, if not nil, returns the number of bytes that the peer's TCP stack has acknowledged, or false if that
+	// BytesAcked, if not nil, returns the number of bytes that the peer's TCP stack has acknowledged. ok is false if the number
 	// is unknown.
 	BytesAcked func(nc net.Conn) (bytes uint64, ok bool)
 	// Next returns the next hop to a router.
 	Next func(router string) (neighbor string, ok bool)
-	// Connect dials a neighbor that has no tunnel. It returns false if this router has no address for it.
+	// Connect dials a neighbor to which there is no tunnel. can is false if this router has no address for the neighbor.
 	Connect func(ctx context.Context, neighbor string) (nc net.Conn, can bool, err error)
 	// Accept serves a stream that ends at this router, until ctx is done.
 	Accept func(ctx context.Context, nc net.Conn, from string)
-	// OnChange is called when the first tunnel to a neighbor opens and when the last one closes. It must not block.
+	// OnChange is called when the first tunnel to a neighbor opens and when the last tunnel closes. It must not block.
 	OnChange func(neighbor string, up bool)
 
-	// MaxStreams limits the streams that a neighbor may open in one tunnel. Each pair of routers uses two. The default
-	// is 16384.
+	// MaxStreams limits the streams that a neighbor may open in one tunnel. Each pair of routers that connects through the tunnel
+	// uses two streams. The default is 16384.
 	MaxStreams int
-	// Memory limits the unread bytes of all streams together; the default is 64 MiB. Above it, the stream with the most
-	// unread bytes is reset. Count, if not nil, is called with each change of that total.
+	// Memory limits the unread bytes of all streams together. The default is 64 MiB. When the total exceeds Memory, the stream
+	// with the most unread bytes is reset. Count, if not nil, is called with each change of the total, in bytes.
 	Memory int64
 	Count  func(bytes int64)
 
-	Timeout time.Duration // for handshakes, and for a silent neighbor; default 3 s
+	Timeout time.Duration // limits handshakes and a neighbor's silence; default 3 s
 	Logger  *slog.Logger  // default: no logging
 }
 
@@ -59,20 +59,20 @@ type Manager struct {
 	cfg     Config
 	buffers bufferAccount
 
-	dialed sync.WaitGroup // tunnels that connect opened
+	dialed sync.WaitGroup // counts the running tunnels that connect has opened
 
 	mu      sync.Mutex
 	running context.Context          // Run's context; nil before and after Run
 	tunnels map[string][]*tunnel     // by neighbor, oldest first
-	dialing map[string]chan struct{} // dials in progress, by neighbor; closed when they end
+	dialing map[string]chan struct{} // dials in progress, by neighbor; closed when the dial ends
 }
 
 // tunnel is a multiplexed connection to a neighbor.
 type tunnel struct {
 	neighbor    string
-	incarnation uint64 // the neighbor's
+	incarnation uint64 // the neighbor's Config.Incarnation
 	cost        uint32
-	dialed      bool // by this router
+	dialed      bool // this router opened the connection
 	session     *yamux.Session
 	nc          *meteredConn
 	cfg         *Config
@@ -82,7 +82,7 @@ type tunnel struct {
 	limitLogged time.Time // when the stream limit was last logged
 }
 
-// bytesAcked returns the bytes that the neighbor has acknowledged or, if that is unknown, the bytes written.
+// bytesAcked returns the number of bytes that the neighbor has acknowledged or, if that is unknown, the number of bytes written.
 func (k *tunnel) bytesAcked() uint64 {
 	if k.cfg.BytesAcked != nil {
 		if n, ok := k.cfg.BytesAcked(k.nc.Conn); ok {
@@ -120,8 +120,8 @@ func (c *Manager) Run(ctx context.Context) {
 	c.dialed.Wait()
 }
 
-// Serve runs a tunnel on nc until it breaks or ctx is done, and closes nc. dialed must be true at exactly one end. The
-// tunnel's cost is the higher of the two ends' costs, and at least 1.
+// Serve runs a tunnel on nc until the tunnel breaks or ctx is done, and then closes nc. dialed must be true at exactly one end.
+// The tunnel's routing cost is the higher of the costs that the two ends pass, and at least 1.
 func (c *Manager) Serve(ctx context.Context, nc net.Conn, dialed bool, cost uint32) error {
 	k, err := c.begin(ctx, nc, dialed, cost)
 	if err != nil {
@@ -154,10 +154,10 @@ func (c *Manager) begin(ctx context.Context, nc net.Conn, dialed bool, cost uint
 	return k, nil
 }
 
-// serve accepts a tunnel's streams until it closes.
+// serve accepts the streams that the neighbor opens, until the tunnel closes.
 func (c *Manager) serve(ctx context.Context, k *tunnel) error {
-	// The deferred calls run in reverse: close the session and cancel ctx, which ends the streams and watch, then wait
-	// for those goroutines, and only then remove the tunnel.
+	// The deferred calls run in reverse order: close the session and cancel ctx, which ends watch and the streams' goroutines;
+	// wait for those goroutines; and only then remove the tunnel.
 	defer c.remove(k)
 	ctx, cancel := context.WithCancel(ctx)
 	var streams sync.WaitGroup
@@ -192,10 +192,10 @@ func (c *Manager) logStreamLimit(k *tunnel) {
 	}
 }
 
-// remedy is the advice for two large parts of a network that share one tunnel.
+// remedy is the advice to the operator at the stream limit, which is reached when two large parts of a network share one tunnel.
 const remedy = "Add connectors between other routers, or run routers without a waypoint as edges"
 
-// handshake exchanges greetings and validates the neighbor's.
+// handshake exchanges greetings, and validates the neighbor's greeting.
 func (c *Manager) handshake(nc net.Conn, dialed bool, cost uint32) (other greeting, err error) {
 	if err := nc.SetDeadline(time.Now().Add(c.cfg.Timeout)); err != nil {
 		return other, err
@@ -234,11 +234,12 @@ func (c *Manager) handshake(nc net.Conn, dialed bool, cost uint32) (other greeti
 
 func (c *Manager) session(nc net.Conn, dialed bool) (*yamux.Session, error) {
 	cfg := yamux.DefaultConfig()
-	cfg.EnableKeepAlive = false // see watch
-	// A blocked ping must fail early enough for the next one to arrive in time.
+	cfg.EnableKeepAlive = false // watch replaces yamux's keepalive
+	// A blocked ping must fail early enough for the next ping to arrive before the neighbor times out.
 	cfg.ConnectionWriteTimeout = c.cfg.Timeout / checksPerTimeout / 2
-	cfg.MaxStreamWindowSize = cfg.InitialStreamWindowSize // otherwise it grows to 16 MiB
-	// The margin above MaxStreams lets serve refuse streams with an error message, before yamux resets them.
+	cfg.MaxStreamWindowSize = cfg.InitialStreamWindowSize // otherwise the window grows to 16 MiB
+	// yamux resets any stream above MaxIncomingStreams. The margin above MaxStreams lets serveStream refuse a stream first, with
+	// an error message.
 	cfg.MaxIncomingStreams = uint32(c.cfg.MaxStreams + cfg.AcceptBacklog)
 	cfg.LogOutput = slog.NewLogLogger(c.cfg.Logger.Handler(), slog.LevelDebug).Writer()
 	if dialed {
@@ -249,7 +250,7 @@ func (c *Manager) session(nc net.Conn, dialed bool) (*yamux.Session, error) {
 
 func (c *Manager) add(k *tunnel) {
 	c.mu.Lock()
-	// A closed tunnel stays listed until its streams have ended, and does not count.
+	// A closed tunnel stays in the list until its streams have ended, so only open tunnels count.
 	first := !slices.ContainsFunc(c.tunnels[k.neighbor], func(x *tunnel) bool { return !x.session.IsClosed() })
 	c.tunnels[k.neighbor] = append(c.tunnels[k.neighbor], k)
 	c.mu.Unlock()
@@ -292,7 +293,7 @@ func (c *Manager) Cost(neighbor string) uint32 {
 	return 0
 }
 
-// Written returns the bytes written to the open tunnels to a neighbor.
+// Written returns the number of bytes written to the open tunnels to a neighbor.
 func (c *Manager) Written(neighbor string) (bytes uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -302,8 +303,8 @@ func (c *Manager) Written(neighbor string) (bytes uint64) {
 	return bytes
 }
 
-// to returns the cheapest tunnel to a neighbor, or nil. If two routers have that name, the one that connected first
-// wins.
+// to returns the cheapest open tunnel to a neighbor, or nil. If two routers have the neighbor's name, only the router that
+// connected first is considered.
 func (c *Manager) to(neighbor string) *tunnel {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -312,7 +313,7 @@ func (c *Manager) to(neighbor string) *tunnel {
 		if k.session.IsClosed() {
 			continue
 		}
-		// The list is oldest first, so the first open tunnel decides which incarnation has the name.
+		// The list is ordered oldest first, so the first open tunnel determines which incarnation owns the name.
 		if best == nil || (k.incarnation == best.incarnation && k.cost < best.cost) {
 			best = k
 		}

@@ -27,10 +27,10 @@ type greeting struct {
 type request struct {
 	From string   `json:"from"`
 	To   string   `json:"to"`
-	Via  []string `json:"via,omitempty"` // transit routers so far
+	Via  []string `json:"via,omitempty"` // the transit routers crossed so far
 }
 
-// reply is the response to a request, from the destination or from the router where it failed.
+// reply is the response to a request. It comes from the destination, or from the router at which the request failed.
 type reply struct {
 	Error string `json:"error,omitempty"`
 }

@@ -9,25 +9,31 @@ import (
 	"time"
 )
 
-// All streams of a tunnel share one socket, and yamux would queue 1 MiB for it. On a slow link, pings and new streams
-// would then wait for half a minute. So each writer waits until the queue is short, and small writes skip the wait.
+// All streams of a tunnel share one socket, for which yamux would queue 1 MiB. On a slow link (256 kbit/s), pings and new streams
+// would wait behind that data for half a minute. The write queue keeps the wait short:
+//
+//  1. A writer waits until the queued bytes are below writeQueue.limit. Small writes skip this wait.
+//  2. The writer passes a piece of at most a quarter of the limit to yamux, and repeats step 1 for the rest.
+//  3. The limit follows the socket's rate: it is the number of bytes that the socket sends in queueDelay.
+//
+// For example, the limit is 1 MB at 10 MB/s. At 256 kbit/s it is minQueue, which takes about 2 s to send.
 
 const (
-	minQueue   = 64 << 10 // bounds of the queue limit, in bytes
+	minQueue   = 64 << 10 // bounds of writeQueue.limit, in bytes
 	maxQueue   = 4 << 20
-	queueDelay = 100 * time.Millisecond // the limit is what the socket sends in this time
-	smallWrite = 1 << 10                // a write up to this size does not wait for the queue
-	window     = 256 << 10              // the initial send window of each stream
+	queueDelay = 100 * time.Millisecond // the time in which a full queue should drain
+	smallWrite = 1 << 10                // writes up to this size do not wait for the queue
+	window     = 256 << 10              // each stream's initial send window, in bytes
 )
 
-// writeQueue counts the bytes that a tunnel's streams have passed to yamux and that have not reached the socket.
+// writeQueue counts the bytes that a tunnel's streams have passed to yamux, and that yamux has not yet written to the socket.
 type writeQueue struct {
 	mu      sync.Mutex
 	wake    chan struct{} // closed and replaced when a waiting writer may proceed
 	queued  int
-	limit   int       // for queued
-	written int       // bytes written to the socket in this interval
-	since   time.Time // start of the interval
+	limit   int       // writers wait while queued is at least limit
+	written int       // bytes written to the socket in the current interval
+	since   time.Time // start of the current interval
 }
 
 // wakeLocked wakes all waiting writers.
@@ -43,14 +49,14 @@ func (l *writeQueue) wrote(bytes int) {
 	full := l.queued >= l.limit
 	l.written += bytes
 	if now := time.Now(); now.Sub(l.since) >= queueDelay {
-		// The interval may have been much longer than queueDelay, so its bytes are scaled down.
+		// The interval may have been much longer than queueDelay, so scale the byte count to queueDelay.
 		perDelay := int(float64(l.written) * float64(queueDelay) / float64(now.Sub(l.since)))
 		l.limit = min(max(perDelay, minQueue), maxQueue)
 		l.written = 0
 		l.since = now
 	}
 	l.queued -= bytes
-	// Writers wait for the queue only while it is full, so only the end of that state wakes them.
+	// Writers wait only for a full queue, so a wake-up is needed only when the queue stops being full.
 	if full && l.queued < l.limit {
 		l.wakeLocked()
 	}
@@ -58,7 +64,7 @@ func (l *writeQueue) wrote(bytes int) {
 
 // sendState is a stream's write state. It is guarded by writeQueue.mu.
 type sendState struct {
-	window   int64 // remaining send window
+	window   int64 // remaining send window, in bytes
 	released bool  // the stream has ended; writes go straight to yamux, which returns the error
 	deadline time.Time
 	sent     uint64 // bytes written
@@ -69,7 +75,7 @@ type sendState struct {
 // errPeerClosed wraps EPIPE, so that callers treat it like a write to a socket that the peer has closed.
 var errPeerClosed = fmt.Errorf("stream closed by the peer: %w", syscall.EPIPE)
 
-// Write writes b in pieces, and waits for the window and the queue before each.
+// Write writes b in pieces. Each piece waits for the stream's send window and for room in the tunnel's queue.
 func (s *stream) Write(b []byte) (total int, err error) {
 	for len(b) > 0 {
 		n, err := s.reserve(len(b))
@@ -90,15 +96,17 @@ func (s *stream) Write(b []byte) (total int, err error) {
 	return total, nil
 }
 
-// reserve waits until some of the bytes may be written, and returns how many it has added to the queue.
+// reserve waits until the stream may write at least part of the given number of bytes. It adds that part to the queue, and
+// returns the part's size.
 func (s *stream) reserve(bytes int) (int, error) {
 	l := &s.tunnel.queue
 	for {
 		l.mu.Lock()
-		// One piece takes at most a quarter of the queue, so that other streams get their turns.
+		// A piece takes at most a quarter of the queue, so that other streams can write in between.
 		n := min(int64(bytes), int64(l.limit/4))
 		queueAllows := l.queued < l.limit || bytes <= smallWrite
-		// A stream without a window reserves nothing. Its bytes would block in yamux and fill the queue for all others.
+		// A stream whose send window is exhausted reserves nothing, because its bytes would block in yamux and fill the queue for
+		// all other streams.
 		mayWrite := s.send.window > 0 && queueAllows
 		if s.send.released || mayWrite {
 			if !s.send.released {
@@ -114,7 +122,7 @@ func (s *stream) reserve(bytes int) (int, error) {
 			l.mu.Unlock()
 			return 0, errPeerClosed
 		}
-		// wake is read under the same lock as the conditions, so no change after the unlock is missed.
+		// l.wake is read under the same lock as the conditions above, so that a change after the unlock is not missed.
 		wake := l.wake
 		deadline := s.send.deadline
 		l.mu.Unlock()
@@ -130,7 +138,7 @@ func (s *stream) reserve(bytes int) (int, error) {
 		case <-wake:
 		case <-expired:
 		case <-s.tunnel.session.CloseChan():
-			s.release() // the next round passes the write to yamux, which returns the error
+			s.release() // the next iteration passes the write to yamux, which returns the error
 		}
 	}
 }
@@ -146,9 +154,9 @@ func (s *stream) addWindow(bytes int64) {
 	}
 }
 
-// closedByPeer fails writes that wait for the window, now or later. yamux treats a FIN as a half-close and would let
-// them wait, but a router that sends a FIN has finished with the stream. Writes that fit the window still succeed, so
-// that a transit router does not abandon the last data of an orderly close.
+// closedByPeer handles the neighbor's FIN: current and future writes that would wait for the send window fail. yamux treats a FIN
+// as a half-close and would let those writes wait, but a router that sends a FIN has finished with the stream. Writes that fit
+// the window still succeed, so that a transit router does not abandon the last data of an orderly close.
 func (s *stream) closedByPeer() {
 	l := &s.tunnel.queue
 	l.mu.Lock()

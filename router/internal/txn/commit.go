@@ -11,11 +11,11 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// maxAdmissionWait bounds how long a commit waits for the store to admit its messages. The transaction timeout is sized for
-// the client's work, and is too long to leave a client without an answer.
+// maxAdmissionWait bounds how long a commit waits for the store to admit the transaction's messages. The transaction timeout is
+// sized for the client's work, and is too long to leave a client without a response.
 const maxAdmissionWait = time.Minute
 
-// startCommitLocked commits t on a goroutine of its own, and then responds to the discharge ref. The commits of one
+// startCommitLocked commits t on a new goroutine, which then responds to the discharge request ref. The commits of one
 // coordinator link take effect in the order of their requests.
 func (k *Coordinator) startCommitLocked(t *transaction, ref endpoint.DeliveryRef) {
 	c := k.conn
@@ -25,7 +25,8 @@ func (k *Coordinator) startCommitLocked(t *transaction, ref endpoint.DeliveryRef
 	k.lastCommit = finished
 	k.committing++
 	c.committing++
-	k.link.Conn().Account().Charge(account.ConnectionMemory, transactionSize) // closeLocked has just released it
+	// Charge again what closeLocked has just released, until the commit has finished.
+	k.link.Conn().Account().Charge(account.ConnectionMemory, transactionSize)
 	var outcomes []store.TransactionOutcome
 	for _, r := range t.retirements {
 		r.committing = true
@@ -40,7 +41,7 @@ func (k *Coordinator) startCommitLocked(t *transaction, ref endpoint.DeliveryRef
 		}
 		result := k.commit(t, outcomes, start.Add(min(c.manager.timeout, maxAdmissionWait)))
 		if result.Kind == store.Committed {
-			// Direct subscribers get their copies only now, because a copy cannot be taken back.
+			// Direct subscribers get their copies only after the commit, because a copy cannot be taken back.
 			var b endpoint.Batch
 			t.posting.Distribute(&b)
 			b.Flush()
@@ -50,8 +51,8 @@ func (k *Coordinator) startCommitLocked(t *transaction, ref endpoint.DeliveryRef
 	}()
 }
 
-// commit admits the messages of t, and commits its stored part. A transaction without one does not involve the store
-// (G9).
+// commit admits the messages of t, and commits the stored messages and the outcomes in the store. If there are neither,
+// store.Commit is not called, so that direct messages do not depend on storage (G9).
 func (k *Coordinator) commit(t *transaction, outcomes []store.TransactionOutcome, deadline time.Time) store.Result {
 	publishes, err := t.posting.Admit(deadline, k.ended)
 	switch {
@@ -65,7 +66,7 @@ func (k *Coordinator) commit(t *transaction, outcomes []store.TransactionOutcome
 	return <-result
 }
 
-// finish applies the result of a commit to the deliveries of t, and reports it to the client.
+// finish applies the result of a commit to the deliveries of t, and reports the result to the client.
 func (k *Coordinator) finish(t *transaction, ref endpoint.DeliveryRef, result store.Result) {
 	c := k.conn
 	c.mu.Lock()
@@ -83,9 +84,9 @@ func (k *Coordinator) finish(t *transaction, ref endpoint.DeliveryRef, result st
 	case store.Rejected:
 		k.failLocked(t, ref, result.Err)
 	default:
-		// The store may or may not have committed, so neither an outcome nor a rollback would be true. Closing the connection
-		// leaves the stored deliveries to the store, which redelivers them unless it has committed. Ending only their links
-		// would do that too, but clients do not attach again then (G16).
+		// The store may or may not have committed, so the router can report neither success nor a rollback. Closing the
+		// connection leaves the stored deliveries to the store, which redelivers them unless the commit succeeded. Ending only
+		// the deliveries' links would have the same effect, but clients do not reattach after that (G16).
 		err := errOutcomeUnknown(cmp.Or(result.Err, &amqp.Error{Description: "a shard cannot be reached"}).Description)
 		c.manager.publishers.CloseForOutage(k.link.Conn(), err)
 		for _, r := range t.retirements {
@@ -93,14 +94,15 @@ func (k *Coordinator) finish(t *transaction, ref endpoint.DeliveryRef, result st
 				c.forgetLocked(r)
 			}
 		}
-		c.rollBackLocked(t, failNone) // what is left is not stored, and is better delivered twice than lost
+		// The store's commit covers none of the remaining outcomes, and a duplicate is better than a lost message.
+		c.rollBackLocked(t, failNone)
 		c.manager.metrics.end(resultUnknown)
 		k.endLocked(err)
 	}
 }
 
-// errOutcomeUnknown returns the error for a transaction that may or may not commit. It is not a transaction error, since those
-// mean a rollback.
+// errOutcomeUnknown returns the error for a transaction that may or may not commit. The condition is not a transaction error,
+// because clients take a transaction error to mean a rollback.
 func errOutcomeUnknown(reason string) *amqp.Error {
 	err := amqp.Errorf(amqp.ErrCondDetachForced, "the outcome of a commit is unknown; all of it takes effect or none: %s", reason)
 	err.Info = map[amqp.Symbol]any{wire.InfoOutcomeUnknown: uint32(1)}

@@ -9,22 +9,22 @@ import (
 )
 
 const (
-	// controlCredit is how many requests a coordinator link may have without a response.
+	// controlCredit is the number of requests that may be outstanding on a coordinator link.
 	controlCredit = 64
 	// maxControlSize bounds a declare or discharge message, in bytes.
 	maxControlSize = 4 << 10
-	// transactionSize estimates the bytes of a transaction without its work, including the goroutine that commits it.
+	// transactionSize estimates the memory of an empty transaction in bytes, including the goroutine that commits it.
 	transactionSize = 4 << 10
 )
 
-// capabilities are those of every coordinator (4.5.7).
+// capabilities lists the capabilities that every coordinator offers (4.5.7).
 var capabilities = []amqp.Symbol{"amqp:local-transactions", "amqp:multi-txns-per-ssn", "amqp:multi-ssns-per-txn"}
 
 // Coordinator is a control link (4.2), on which a client declares and discharges transactions.
 type Coordinator struct {
 	conn                *Conn
 	link                *endpoint.Receiver
-	usesRejectedOutcome bool // errors are reported with the rejected outcome, and not by ending the link
+	usesRejectedOutcome bool // errors are reported with the rejected outcome instead of by ending the link
 
 	// Guarded by Conn.mu.
 	ended      chan struct{} // closed when the link has ended
@@ -32,7 +32,7 @@ type Coordinator struct {
 	committing int
 }
 
-// Attach accepts a link whose target is a coordinator, and makes a *Coordinator its data.
+// Attach accepts a link whose target is a coordinator, and sets the link's data to a new *Coordinator.
 func (c *Conn) Attach(m *Manager, l *endpoint.Receiver) {
 	c.mu.Lock()
 	if c.manager == nil {
@@ -42,7 +42,8 @@ func (c *Conn) Attach(m *Manager, l *endpoint.Receiver) {
 	}
 	c.mu.Unlock()
 	response := l.AttachResponse()
-	// A source without outcomes formally supports only accepted (3.5.3), but Proton sends one and expects rejections.
+	// A source that lists no outcomes formally supports only accepted (3.5.3), but Proton sends such a source and expects
+	// rejections.
 	s := response.Source
 	rejects := s == nil || len(s.Outcomes) == 0 || slices.Contains(s.Outcomes, amqp.OutcomeRejected)
 	l.SetData(&Coordinator{conn: c, link: l, usesRejectedOutcome: rejects, ended: make(chan struct{})})
@@ -52,7 +53,7 @@ func (c *Conn) Attach(m *Manager, l *endpoint.Receiver) {
 	l.Accept(response, controlCredit)
 }
 
-// Delivered handles a request. It runs on the connection's reader goroutine.
+// Delivered handles a declare or discharge request. It runs on the connection's reader goroutine.
 func (k *Coordinator) Delivered(in *endpoint.Delivery) {
 	k.conn.mu.Lock()
 	defer k.conn.mu.Unlock()
@@ -106,13 +107,14 @@ func (k *Coordinator) dischargeLocked(ref endpoint.DeliveryRef, request amqp.Dis
 		return
 	}
 	if t.work == 0 {
-		// An empty transaction moves no message, so only the limit on requests keeps a client from spinning on them.
+		// An empty transaction moves no message, so only the request rate limit stops a client that discharges empty transactions
+		// in a tight loop.
 		k.link.Conn().CountRequest()
 	}
 	c.closeLocked(t)
 	switch err := t.posting.Err(); {
 	case request.Fail:
-		// The client has asked for a rollback, which succeeds even if the transaction has failed before.
+		// The client has asked for a rollback, which succeeds even if the transaction has already failed.
 		c.rollBackLocked(t, failAll)
 		c.manager.metrics.end(rollbackResult(err))
 		k.respond(ref, amqp.Accepted{})
@@ -123,20 +125,20 @@ func (k *Coordinator) dischargeLocked(ref endpoint.DeliveryRef, request amqp.Dis
 		// Some of the client's work has not arrived, so a commit would be partial without the client knowing.
 		c.rollBackLocked(t, failNone)
 		c.manager.metrics.end(resultFailed)
-		k.endLocked(errIncomplete) // 4.4.1
+		k.endLocked(errIncomplete) // 4.4.1 requires the link to end
 	default:
 		k.startCommitLocked(t, ref)
 	}
 }
 
-// failLocked rolls back a transaction that the client has asked to commit.
+// failLocked rolls back a transaction that the client has asked to commit, and reports cause to the client.
 func (k *Coordinator) failLocked(t *transaction, ref endpoint.DeliveryRef, cause *amqp.Error) {
 	k.conn.rollBackLocked(t, failNone)
 	k.conn.manager.metrics.end(rollbackResult(cause))
 	err := rollbackError(cause)
 	if k.usesRejectedOutcome && err.Condition == amqp.ErrCondTransactionRollback && k.link.Conn().Remote().Properties["product"] == "QpidJMS" {
-		// Qpid JMS reports a commit that is rejected with this condition as in doubt, and with any other as rolled back
-		// (AmqpTransactionCoordinator.processDeliveryUpdates).
+		// Qpid JMS reports a commit that is rejected with amqp:transaction:rollback as in doubt. With any other condition, Qpid
+		// JMS reports the commit as rolled back (AmqpTransactionCoordinator.processDeliveryUpdates).
 		err = &amqp.Error{Condition: amqp.ErrCondPreconditionFailed, Description: err.Description, Info: err.Info}
 	}
 	k.refuseLocked(ref, err)
@@ -157,8 +159,9 @@ func (k *Coordinator) refuseLocked(ref endpoint.DeliveryRef, err *amqp.Error) {
 	}
 }
 
-// endLocked ends the link, which then takes no more requests. A client applies err to all its outstanding requests, so
-// it must not report a rollback while another transaction may still commit.
+// endLocked ends the coordinator link, which then takes no more requests. A client applies err to all its outstanding requests.
+// So while a commit is in progress on the link, err is replaced by errOutcomeUnknown, to avoid reporting a rollback for a
+// transaction that may still commit.
 func (k *Coordinator) endLocked(err *amqp.Error) {
 	if k.committing > 0 {
 		err = errOutcomeUnknown(err.Description)
@@ -178,8 +181,7 @@ func (k *Coordinator) endedLocked() bool {
 	}
 }
 
-// Detached rolls back the open transactions that the link has declared (4.1). It runs on the connection's reader
-// goroutine.
+// Detached rolls back the open transactions that were declared on the link (4.1). It runs on the connection's reader goroutine.
 func (k *Coordinator) Detached(how endpoint.Detached) {
 	c := k.conn
 	c.mu.Lock()

@@ -7,10 +7,10 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// Values of the label that says how a transaction ended.
+// Values of the metric label "result", which says how a transaction ended.
 const (
 	resultCommitted  = "committed"
-	resultRolledBack = "rolled-back" // by the client, or because its coordinator link ended
+	resultRolledBack = "rolled-back" // by the client, or because the coordinator link ended
 	resultFailed     = "failed"
 	resultTimeout    = "timeout"
 	resultUnknown    = "unknown"
@@ -42,7 +42,7 @@ func (m *metrics) end(result string) {
 	m.ended.WithLabelValues(result).Inc()
 }
 
-// rollbackResult returns the result of a transaction that was rolled back with an error, which may be nil.
+// rollbackResult returns the "result" label for a transaction that was rolled back. err is the transaction's error, or nil.
 func rollbackResult(err *amqp.Error) string {
 	switch {
 	case err == nil:

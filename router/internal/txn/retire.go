@@ -13,17 +13,18 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Delivery says where a message that a client has received came from: a non-durable subscriber, or a subscription in the store. It
-// has neither if the store has already ended the link.
+// Delivery identifies the origin of a message that a client has received: either a non-durable Subscriber, or a Subscription in
+// the store. Both are nil if the store has already ended the link.
 type Delivery struct {
 	Link         *endpoint.Sender
 	Subscriber   *subscriber.Subscriber
 	Subscription store.Subscription
-	Handle       store.Handle // with Subscription
-	Browsed      bool         // no outcome removes the message from Subscription
+	Handle       store.Handle // identifies the delivery within Subscription
+	Browsed      bool         // the link only browses, so no outcome removes the message from Subscription
 }
 
-// key identifies the delivery on its link. The cookie of a stored one is its handle, but direct ones may share a cookie.
+// key identifies the delivery on its link. The key of a stored delivery is its cookie, which is the store.Handle. Direct
+// deliveries may share a cookie, so their delivery-id is used once they have been sent.
 func (d Delivery) key(o *endpoint.Outcome) any {
 	if d.Subscriber != nil && o.Sent {
 		return o.ID
@@ -31,40 +32,44 @@ func (d Delivery) key(o *endpoint.Outcome) any {
 	return o.Cookie
 }
 
-// retirement is the outcome of a delivery within a transaction (4.4.2). While it exists, the delivery's queue or
-// subscription learns nothing about the delivery. Conn.mu guards it.
+// retirement is the outcome that a client has given to a delivery within a transaction (4.4.2). The router withholds the outcome
+// from the delivery's queue or subscription until the transaction ends. Conn.mu guards all retirements.
 type retirement struct {
 	Delivery
 	txn     *transaction
-	index   any // in source.byKey
+	index   any // the key in source.byKey
 	cookie  any
 	ref     endpoint.SendRef
-	outcome amqp.DeliveryState // applies at the commit
-	charge  int64              // to the memory budget
+	outcome amqp.DeliveryState // the outcome to apply at the commit
+	charge  int64              // bytes charged to the memory budget
 
-	fallback   amqp.DeliveryState // an outcome that the client has sent outside of the transaction since; applies at a rollback
-	settled    bool               // the link has reported its final Outcome
-	overdue    bool               // the ack-timeout has passed
+	// fallback is an outcome that the client has sent later, outside of the transaction. A rollback applies it.
+	fallback   amqp.DeliveryState
+	settled    bool // the link has reported its final Outcome
+	overdue    bool // the ack-timeout has passed
 	committing bool
-	finished   bool // the transaction is done with it; if it is still in its source, the link's final Outcome is on its way
+	// finished means that the transaction is done with the delivery. A finished retirement stays in source.byKey only until the
+	// link reports its final Outcome.
+	finished bool
 }
 
-// retirementSize is the memory of a retirement and its index entry, without its outcomes.
+// retirementSize is the memory of a retirement and its entry in source.byKey, in bytes, without the outcomes.
 const retirementSize = int64(unsafe.Sizeof(retirement{})) + 96
 
-// maxStateBytes bounds the memory for the full errors and annotations in the outcomes of one transaction.
+// maxStateBytes bounds the memory that one transaction uses for the errors and annotations in its outcomes. Beyond the bound,
+// retainLocked shortens them.
 const maxStateBytes = 8 << 20
 
-// source indexes the retirements of one link.
+// source indexes the retirements of one link on which the client receives.
 type source struct {
 	byKey      map[any]*retirement
 	unfinished int
-	deferred   []func() // calls to the link's subscription that wait until unfinished is 0
+	deferred   []func() // calls to the link's subscription, postponed until unfinished is 0
 	detached   bool
 }
 
-// removesStored reports whether the outcome is part of the store's transaction. One that returns the message need not
-// be atomic, because a failure returns the message too.
+// removesStored reports whether the outcome removes a stored message, and is therefore part of store.Commit. An outcome that
+// returns the message to the backlog need not be atomic, because a failure returns the message too.
 func (r *retirement) removesStored() bool {
 	return r.Subscription != nil && !r.Browsed && removes(r.outcome)
 }
@@ -83,13 +88,13 @@ func (c *Conn) AppliesTo(o *endpoint.Outcome) bool {
 	return transactional || c.InUse()
 }
 
-// Outcome handles a client's disposition of d. It returns false if no transaction is involved, and the caller must
+// Outcome handles a client's disposition of d. It returns false if no transaction is involved, in which case the caller must
 // handle o.
 func (c *Conn) Outcome(d Delivery, o *endpoint.Outcome) (handled bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if s := c.sources[d.Link]; s != nil && s.byKey[d.key(o)] != nil {
-		// The delivery has an outcome in a transaction already.
+		// The delivery already has an outcome in a transaction.
 		c.updateLocked(s.byKey[d.key(o)], o)
 		return true
 	}
@@ -97,14 +102,15 @@ func (c *Conn) Outcome(d Delivery, o *endpoint.Outcome) (handled bool) {
 	if !transactional {
 		return false
 	}
-	// Revoked means that the router has ended the delivery already, because its ack-timeout has passed.
+	// o.Revoked means that the router has already ended the delivery, because the ack-timeout has passed.
 	r := &retirement{Delivery: d, index: d.key(o), cookie: o.Cookie, ref: o.Ref, settled: o.Final, overdue: o.Revoked,
 		txn: c.open[string(state.TxnID)]}
 	switch {
 	case r.txn == nil:
 		// The transaction is not open, so the outcome is treated as rolled back.
 		r.undo(failNone)
-		// The end of a coordinator link may cross with the work of its transactions, which needs no second error.
+		// An ID that this connection has issued gets no second error, because the client may have sent the outcome before it saw
+		// the coordinator link end.
 		if !c.issued(state.TxnID) {
 			d.Link.Detach(true, errUnknownID(state.TxnID))
 		}
@@ -114,7 +120,7 @@ func (c *Conn) Outcome(d Delivery, o *endpoint.Outcome) (handled bool) {
 	case state.Outcome == nil && !o.Final: // the outcome is still to come
 	default:
 		if r.overdue {
-			// The message has returned to the store, and another consumer may have it.
+			// The message has returned to the store, and may have been delivered to another consumer.
 			r.txn.posting.Fail(amqp.Errorf(amqp.ErrCondTransactionTimeout,
 				"the transaction was rolled back: a message on link %.64q exceeded its ack-timeout before it was acknowledged, or "+
 					"waited in the prefetch buffer behind one that did; commit sooner, or raise the ack-timeout", d.Link.Name()))
@@ -127,8 +133,8 @@ func (c *Conn) Outcome(d Delivery, o *endpoint.Outcome) (handled bool) {
 // budget returns the memory budget of the transaction's user.
 func (r *retirement) budget() *endpoint.Budget { return r.txn.coordinator.link.Conn().Budget() }
 
-// retireLocked adds r to its transaction. It does so even if that has failed: a message that was returned at once would
-// come back into the same transaction, again and again.
+// retireLocked adds r to its transaction, even if the transaction has failed. If the message were returned at once instead, it
+// would be redelivered into the same transaction, again and again.
 func (c *Conn) retireLocked(r *retirement, outcome amqp.DeliveryState) {
 	t := r.txn
 	c.addWork(t)
@@ -149,7 +155,8 @@ func (c *Conn) retireLocked(r *retirement, outcome amqp.DeliveryState) {
 	s.unfinished++
 }
 
-// retainLocked charges for an outcome and returns it. Beyond the transaction's bound, it shortens the outcome's details.
+// retainLocked charges an outcome to the memory budget, and returns the outcome to keep. The outcome's details are shortened if
+// the transaction would exceed maxStateBytes, or if the budget is exhausted.
 func (c *Conn) retainLocked(r *retirement, outcome amqp.DeliveryState) amqp.DeliveryState {
 	outcome = amqp.WithoutReserved(outcome)
 	if r.txn.stateBytes+amqp.StateFootprint(outcome) > maxStateBytes || r.budget().Exhausted() {
@@ -170,10 +177,10 @@ func (c *Conn) updateLocked(r *retirement, o *endpoint.Outcome) {
 	case r.finished:
 		// The transaction has dealt with the delivery, and a second outcome must not be reported.
 	case wire.IsOutcome(o.State) && r.fallback == nil:
-		// The client has sent an outcome outside of the transaction. It applies only if the transaction rolls back.
+		// The client has sent an outcome outside of the transaction. That outcome applies only if the transaction rolls back.
 		r.fallback = c.retainLocked(r, o.State)
 	case transactional && !bytes.Equal(state.TxnID, r.txn.id): // 4.4.2
-		// A delivery can belong to only one transaction. Both fail, unless they are discharged already.
+		// A delivery can belong to only one transaction. Fail both transactions, unless they are already discharged.
 		err := amqp.Errorf(amqp.ErrCondTransactionRollback, "the transaction was rolled back: a delivery has outcomes in two transactions")
 		for _, t := range []*transaction{c.open[string(state.TxnID)], c.open[string(r.txn.id)]} {
 			if t != nil {
@@ -188,13 +195,13 @@ func (c *Conn) updateLocked(r *retirement, o *endpoint.Outcome) {
 func (c *Conn) applyLocked(r *retirement) {
 	r.settle(r.outcome)
 	if !r.removesStored() {
-		// store.Commit has applied the other outcomes.
+		// store.Commit has applied only the outcomes that remove a stored message.
 		r.report(r.outcome)
 	}
 	c.forgetLocked(r)
 }
 
-// undoLocked rolls back retirements, which are in the order of their outcomes.
+// undoLocked rolls back the retirements in list, which must be ordered oldest first.
 func (c *Conn) undoLocked(list []*retirement, f failures) {
 	for _, r := range list {
 		// SourceDetached may have undone the retirement already.
@@ -202,7 +209,7 @@ func (c *Conn) undoLocked(list []*retirement, f failures) {
 			continue
 		}
 		if r.undo(f) {
-			r.settled = true // the link must report the client's next disposition as usual
+			r.settled = true // Drop r at once, so that the client's next disposition is handled as usual.
 		}
 		c.forgetLocked(r)
 		if f == failOldest {
@@ -211,29 +218,31 @@ func (c *Conn) undoLocked(list []*retirement, f failures) {
 	}
 }
 
-// undo rolls back the outcome (4.4.4.2). A settled delivery gets the default outcome, as a failed attempt unless f is
-// failNone. An unsettled one stays with the client, which undo reports, unless it is overdue or has a fallback.
+// undo rolls back the outcome (4.4.4.2). If the delivery is unsettled, is not overdue and has no fallback, the client keeps the
+// delivery, and undo returns true. Otherwise the delivery gets the fallback, or else the source's default outcome, which counts
+// as a failed attempt unless f is failNone.
 func (r *retirement) undo(f failures) (acquired bool) {
 	outcome := r.fallback
 	isAbandoned := f == failOldest && r.Subscription != nil && !r.overdue
 	switch byDefault := r.defaultOutcome(); {
 	case outcome != nil:
-		// The client has sent an outcome outside of the transaction, which takes the place of the default.
+		// The client has sent an outcome outside of the transaction, which replaces the default outcome.
 	case !r.settled && !r.overdue:
 		return true
 	case isAbandoned && !removes(byDefault):
 		outcome = store.Abandoned(byDefault)
 	case r.overdue || (!removes(byDefault) && (f != failNone || r.Subscriber != nil)):
-		// An ack-timeout always counts as a failed attempt. Otherwise a default outcome that removes the message wins.
-		// A direct message is marked as failed regardless of f, because it may have been seen (G4).
+		// An ack-timeout always counts as a failed attempt. Without an ack-timeout, a default outcome that removes the message
+		// takes precedence. A direct message is marked as failed regardless of f, because the client may have seen the message
+		// (G4).
 		modified, _ := byDefault.(amqp.Modified)
 		modified.DeliveryFailed = true
 		outcome = modified
 	case r.Subscriber != nil:
-		// The default removes the message.
+		// The default outcome removes the message.
 		outcome = byDefault
 	}
-	// For a stored message, outcome may still be nil. The store then applies the default and counts no failure.
+	// For a stored message, outcome may still be nil. The store then applies the default outcome and counts no failure.
 	r.settle(outcome)
 	r.report(outcome)
 	return false
@@ -251,8 +260,8 @@ func (r *retirement) settle(outcome amqp.DeliveryState) {
 	r.settled = r.settled || r.Link.Settle(r.ref, outcome, nil)
 }
 
-// report passes an outcome to where the delivery came from. For the store, nil is the default outcome and counts no
-// failure.
+// report passes an outcome to the subscriber or subscription that the delivery came from. The store treats nil as the default
+// outcome, and counts no failure.
 func (r *retirement) report(outcome amqp.DeliveryState) {
 	switch {
 	case r.Subscriber != nil:
@@ -262,7 +271,7 @@ func (r *retirement) report(outcome amqp.DeliveryState) {
 	}
 }
 
-// forgetLocked finishes a retirement.
+// forgetLocked marks a retirement as finished, releases its memory, and removes it from source.byKey.
 func (c *Conn) forgetLocked(r *retirement) {
 	s := c.sources[r.Link]
 	r.finished = true
@@ -270,8 +279,9 @@ func (c *Conn) forgetLocked(r *retirement) {
 	if r.settled {
 		delete(s.byKey, r.index)
 	} else {
-		// The delivery has ended, but the reader has yet to handle that, and must not report a second outcome. If the
-		// whole link has ended, the function is not called, and SourceDetached follows.
+		// The delivery has ended, but the reader goroutine has yet to handle the final Outcome. Keep r in s.byKey until then, so
+		// that the reader does not report a second outcome. If the whole link has ended, Post does not call the function, and
+		// SourceDetached cleans up instead.
 		r.Link.Post(func() {
 			c.mu.Lock()
 			defer c.mu.Unlock()
@@ -280,7 +290,7 @@ func (c *Conn) forgetLocked(r *retirement) {
 	}
 	s.unfinished--
 	if s.unfinished == 0 && s.detached {
-		// The link has ended, and this was its last outcome in a transaction. The store may now learn of the detach.
+		// The link has ended, and r was the link's last unfinished retirement, so the detach can be passed to the store.
 		delete(c.sources, r.Link)
 		for _, call := range s.deferred {
 			call()
@@ -288,9 +298,9 @@ func (c *Conn) forgetLocked(r *retirement) {
 	}
 }
 
-// Overdue takes the stored deliveries of l that have exceeded the ack-timeout, and returns those that have no outcome
-// in a transaction. The transactions of the others time out. inUse is the result of InUse. Overdue may be called on any
-// goroutine.
+// Overdue handles the stored deliveries of l that have exceeded the ack-timeout. If a delivery has an outcome in a transaction,
+// that transaction times out. The other deliveries are returned in rest. inUse is the result of InUse. Overdue may be called on
+// any goroutine.
 func (c *Conn) Overdue(l *endpoint.Sender, handles []store.Handle) (rest []store.Handle, inUse bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -317,9 +327,9 @@ func errLinkEnded(l *endpoint.Sender) *amqp.Error {
 	return amqp.Errorf(amqp.ErrCondDetachForced, "link %.64q, on which it received messages, has ended", l.Name())
 }
 
-// SourceDetached must be called when a link on which the client receives has ended. If the client has only detached the
-// link, its outcomes stay in their transactions. Otherwise the open ones fail, and the link's messages are returned at
-// once.
+// SourceDetached must be called when a link on which the client receives has ended. If the client has only detached the link, the
+// link's outcomes stay in their transactions. Otherwise the open transactions with outcomes on the link fail, and the link's
+// messages are returned at once.
 func (c *Conn) SourceDetached(l *endpoint.Sender, how endpoint.Detached) {
 	if !c.InUse() {
 		return
@@ -338,7 +348,7 @@ func (c *Conn) SourceDetached(l *endpoint.Sender, how endpoint.Detached) {
 		// The client has detached the link itself, and may still commit its outcomes.
 		return
 	}
-	// A transaction that is committing is left to the store's result.
+	// A transaction that is committing is not affected, because the store decides its result.
 	affected := map[*transaction]struct{}{}
 	for _, r := range s.byKey {
 		if !r.committing && !r.finished {
@@ -351,9 +361,9 @@ func (c *Conn) SourceDetached(l *endpoint.Sender, how endpoint.Detached) {
 	}
 }
 
-// AfterTransactions returns a stand-in for the subscription of the detached link l, which the store goes on regarding
-// as attached until no transaction has outcomes for it. The client gets the response to its detach at once, because it
-// may wait for that before it commits.
+// AfterTransactions wraps sub, the subscription of the detached link l, so that the store regards the link as attached until no
+// transaction has outcomes for the link. The wrapper still confirms the detach at once, because the client may wait for the
+// response before committing.
 func (c *Conn) AfterTransactions(l *endpoint.Sender, sub store.Subscription) store.Subscription {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -1,6 +1,8 @@
-// Package txn is the transactional resource of AMQP 1.0 part 4: it serves coordinator links, and holds the work of
-// local transactions until they are discharged. Section numbers refer to the specification. DESIGN.md explains the
-// decisions.
+// Package txn implements the transactional resource of AMQP 1.0, part 4. It serves coordinator links, and holds the work of a
+// local transaction until the client discharges (commits or rolls back) the transaction. A transaction's work is the messages
+// that the client posts, and the outcomes that the client gives to deliveries.
+//
+// Section numbers refer to the specification. DESIGN.md explains the design decisions.
 package txn
 
 import (
@@ -21,13 +23,14 @@ import (
 )
 
 const (
-	// MaxWork bounds the messages that one transaction sends and receives, taken together.
+	// MaxWork bounds the total number of messages that one transaction sends and receives.
 	MaxWork = 10_000
-	// MaxOpen bounds the transactions of one connection. A JMS session has one, and two while it commits.
+	// MaxOpen bounds the open and committing transactions of one connection. A JMS session has one transaction, or two during a
+	// commit.
 	MaxOpen = 2048
 )
 
-// Manager is what the transactions of one router share.
+// Manager holds the state that all transactions of a router share.
 type Manager struct {
 	publishers *publisher.Manager
 	store      store.Store
@@ -35,8 +38,8 @@ type Manager struct {
 	metrics    *metrics
 }
 
-// NewManager returns a manager whose transactions are rolled back if they are not discharged within timeout of their
-// first work. Call SetStore before any connection uses it.
+// NewManager returns a Manager. A transaction is rolled back unless it is discharged within timeout of its first work. Call
+// SetStore before any connection uses the Manager.
 func NewManager(publishers *publisher.Manager, timeout time.Duration, r prometheus.Registerer) *Manager {
 	return &Manager{publishers: publishers, timeout: timeout, metrics: newMetrics(r)}
 }
@@ -44,33 +47,34 @@ func NewManager(publishers *publisher.Manager, timeout time.Duration, r promethe
 // SetStore sets the store that commits the stored part of transactions.
 func (m *Manager) SetStore(s store.Store) { m.store = s }
 
-// Conn holds the transactions of one connection, on any of whose links their ids are valid. The zero value has none.
-// Unless stated otherwise, its methods must be called on the connection's reader goroutine.
+// Conn holds the transactions of one connection. A transaction's ID is valid on every link of the connection. The zero value has
+// no transactions. Unless stated otherwise, the methods must be called on the connection's reader goroutine.
 type Conn struct {
 	manager *Manager // nil until a coordinator is attached
-	prefix  [8]byte  // begins every id, so that the ids of other connections are unknown here
+	prefix  [8]byte  // random start of every ID, so that other connections' IDs are unknown here
 	lastID  uint64
 	memory  publisher.PostingAccount
-	timed   atomic.Int64 // the open transactions that hold work
+	timed   atomic.Int64 // the number of open transactions that hold work
 
 	// mu is taken before the locks of links, subscribers and the store.
 	mu         sync.Mutex
-	open       map[string]*transaction // declared and not discharged, by id
+	open       map[string]*transaction // declared and not yet discharged, by ID
 	committing int
 	sources    map[*endpoint.Sender]*source
 }
 
-// transaction is a declared transaction. Conn.mu guards its retirements. The other fields belong to the reader
-// goroutine, and after the discharge to the goroutine that commits.
+// transaction is a declared transaction. Conn.mu guards the retirements field. The other fields belong to the reader goroutine
+// until the discharge, and then to the goroutine that commits.
 type transaction struct {
 	id          []byte
-	coordinator *Coordinator       // that declared it
-	posting     *publisher.Posting // its error is the transaction's: once it is set, the transaction can only roll back
-	retirements []*retirement      // oldest first
-	work        int                // messages and outcomes
-	stateBytes  int64              // memory of the outcomes
-	pending     int                // work that the client has begun to send and that has not arrived
-	timer       *time.Timer        // runs while the transaction holds work
+	coordinator *Coordinator // the link that declared the transaction
+	// posting holds the posted messages and the transaction's error. Once posting.Err is set, the transaction can only roll back.
+	posting     *publisher.Posting
+	retirements []*retirement // oldest first
+	work        int           // the number of messages and outcomes
+	stateBytes  int64         // memory of the outcomes, in bytes
+	pending     int           // pending counts the work that the client has begun to send and that has not arrived.
+	timer       *time.Timer   // the timeout; runs while the transaction holds work
 }
 
 // InUse reports whether the connection has ever had a coordinator link.
@@ -84,7 +88,8 @@ func (c *Conn) nextID() []byte {
 	return binary.BigEndian.AppendUint64(c.prefix[:], c.lastID)
 }
 
-// issued reports whether id looks like that of a transaction which this connection has or had.
+// issued reports whether id has this connection's prefix, and so probably belongs to a current or past transaction of the
+// connection.
 func (c *Conn) issued(id []byte) bool { return c.lastID > 0 && bytes.HasPrefix(id, c.prefix[:]) }
 
 func errUnknownID(id []byte) *amqp.Error {
@@ -98,7 +103,8 @@ func (c *Conn) PendingWork(id []byte) {
 	}
 }
 
-// Post adds a message, whose state names the transaction id, to that transaction.
+// Post adds an incoming message to a transaction. id is the transaction ID from the message's delivery state. The message is
+// refused if that transaction is not open.
 func (c *Conn) Post(id []byte, l *endpoint.Receiver, p *publisher.Publisher, in *endpoint.Delivery) {
 	b := l.Conn().Batch()
 	t := c.open[string(id)] // only this goroutine modifies the map
@@ -115,8 +121,8 @@ func (c *Conn) Post(id []byte, l *endpoint.Receiver, p *publisher.Publisher, in 
 var errTooMuchWork = amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
 	"a transaction may send and receive at most 10,000 messages; commit more often")
 
-// addWork counts a message or an outcome. The first one starts the timeout: a JMS session declares its next transaction
-// as soon as one ends, however long it is idle afterwards.
+// addWork counts a message or an outcome. The timeout starts with the first work and not with the declare, because a JMS session
+// declares its next transaction as soon as the previous transaction ends, and may then be idle for any length of time.
 func (c *Conn) addWork(t *transaction) {
 	t.work++
 	if t.work > MaxWork {
@@ -133,8 +139,8 @@ func (c *Conn) addWork(t *transaction) {
 	}
 }
 
-// expire rolls back the work of t, unless it is discharged first. t stays open, so that its commit can report err. It
-// may be called on any goroutine.
+// expire rolls back the work of t, unless t is discharged first. t stays open, so that a later commit can report err. expire may
+// be called on any goroutine.
 func (c *Conn) expire(t *transaction, err *amqp.Error) {
 	t.coordinator.link.Post(func() {
 		c.mu.Lock()
@@ -147,7 +153,7 @@ func (c *Conn) expire(t *transaction, err *amqp.Error) {
 	})
 }
 
-// closeLocked ends the validity of t's id.
+// closeLocked removes t from the open transactions, which invalidates its ID, and stops the timeout.
 func (c *Conn) closeLocked(t *transaction) {
 	delete(c.open, string(t.id))
 	t.coordinator.link.Conn().Account().Release(account.ConnectionMemory, transactionSize)
@@ -162,16 +168,16 @@ func (t *transaction) stopTimer() {
 	}
 }
 
-// failures says which deliveries of a transaction that is rolled back count a failure toward max-deliveries.
+// failures says which deliveries of a rolled-back transaction count a failed attempt toward max-deliveries.
 type failures uint8
 
 const (
 	failNone   failures = iota // the router or the store has ended the transaction
-	failOldest                 // the client has ended or lost a link, as for unsettled deliveries
+	failOldest                 // the client has ended or lost a link; same rule as for unsettled deliveries
 	failAll                    // the client has rolled back, or has taken too long
 )
 
-// failuresOf returns the failures for the end of a link that a transaction needs.
+// failuresOf returns the failures to count when a transaction is rolled back because a link has ended.
 func failuresOf(how endpoint.Detached) failures {
 	if how.Local {
 		return failNone
@@ -187,8 +193,8 @@ func (c *Conn) rollBackLocked(t *transaction, f failures) {
 	t.retirements = nil
 }
 
-// rollbackError returns the error that reports a rollback (4.5.8). Its info has that of the cause, and the cause's
-// condition.
+// rollbackError returns the error that reports a rollback (4.5.8). A timeout or rollback error is returned as is. For any other
+// cause, the result's Info holds cause.Info, and cause.Condition under the key "cause".
 func rollbackError(cause *amqp.Error) *amqp.Error {
 	if cause.Condition == amqp.ErrCondTransactionTimeout || cause.Condition == amqp.ErrCondTransactionRollback {
 		return cause

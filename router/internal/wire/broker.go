@@ -2,8 +2,9 @@ package wire
 
 import "github.com/posthouse/posthouse/router/amqp"
 
-// Routers release or modify a message when they lose its consumer. On an address with a broker rule, the publisher's router
-// turns that into a rejection, but must pass on the same outcomes if the broker has sent them. So the bridge wraps those.
+// A router releases or modifies a message when it loses the message's consumer. On an address with a broker rule, the publisher's
+// router turns these two outcomes into a rejection. But when the external broker itself has sent released or modified, the
+// publisher must get that outcome unchanged. So the bridge wraps the broker's outcome, and the publisher's router unwraps it.
 
 const (
 	condBrokerOutcome amqp.Symbol = "posthouse:broker-outcome"
@@ -13,7 +14,7 @@ const (
 // ReasonBroker is the reason in the rejection of a message that got no outcome from a broker.
 const ReasonBroker = "broker"
 
-// WrapBrokerOutcome returns the state in which a broker's released or modified outcome travels between routers.
+// WrapBrokerOutcome returns the state that carries a broker's released or modified outcome between routers.
 func WrapBrokerOutcome(state amqp.DeliveryState) amqp.DeliveryState {
 	return amqp.Rejected{Error: &amqp.Error{Condition: condBrokerOutcome, Info: map[amqp.Symbol]any{infoState: amqp.AppendState(nil, state)}}}
 }

@@ -6,28 +6,30 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// A run is several small, presettled messages of one publisher to one address, which travel as one copy. Its payload is each message
-// after its length, in two bytes in big-endian order.
+// A bundle is several small, presettled messages from one publisher to one address, which travel between routers as one copy. In
+// the payload, each message is preceded by its length as a big-endian uint16. For example, messages of 100 and 300 bytes make a
+// bundle of 404 bytes.
 
-// BundlesVersion is the first protocol version whose routers take runs.
+// BundlesVersion is the first protocol version in which routers accept bundles.
 const BundlesVersion = 2
 
-// Bounds on a run. They are part of the protocol.
+// Bounds on a bundle, which are part of the protocol.
 const (
 	MaxBundleMessages   = 64
 	MaxBundleMessageLen = 2 << 10 // in bytes
 )
 
-// bundleHeaderLen is the number of bytes before each message of a run.
+// bundleHeaderLen is the number of bytes before each message of a bundle.
 const bundleHeaderLen = 2
 
-// BundleHeader returns the bytes that precede a message of a run.
+// BundleHeader returns the bytes that precede a message in a bundle.
 func BundleHeader(message []byte) (header [bundleHeaderLen]byte) {
 	binary.BigEndian.PutUint16(header[:], uint16(len(message)))
 	return header
 }
 
-// CutBundle returns the first message of a valid run that is not empty, and the rest of the run. Both alias run.
+// CutBundle returns the first message of a bundle, and the rest of the bundle. The bundle must be valid and not empty. Both
+// results alias bundle.
 func CutBundle(bundle []byte) (message, rest []byte) {
 	end := bundleHeaderLen + int(binary.BigEndian.Uint16(bundle))
 	return bundle[bundleHeaderLen:end], bundle[end:]
@@ -36,7 +38,8 @@ func CutBundle(bundle []byte) (message, rest []byte) {
 var errMalformedBundle = amqp.Errorf(amqp.ErrCondDecodeError, "a bundle between routers must have 1 to %d whole messages of 1 to %d bytes",
 	MaxBundleMessages, MaxBundleMessageLen)
 
-// CountBundle returns the number of messages in a run, or an error if the run is not valid. It does not check the messages.
+// CountBundle returns the number of messages in a bundle, or an error if the bundle is malformed. It does not check the messages'
+// contents.
 func CountBundle(bundle []byte) (messages uint8, err error) {
 	for ; len(bundle) >= bundleHeaderLen && messages < MaxBundleMessages; messages++ {
 		size := int(binary.BigEndian.Uint16(bundle))

@@ -25,11 +25,12 @@ func DecodeControl(payload []byte, c any) error {
 	return err
 }
 
-// MaxNameBytes roughly bounds the total length of the addresses in each field of a control message. Clients choose
-// addresses, and JSON escaping can make them six times as long.
+// MaxNameBytes roughly bounds the total length of the addresses in each field of a control message. The bound is needed because
+// clients choose the addresses, and JSON escaping can make an address six times as long.
 const MaxNameBytes = 256 << 10
 
-// Chunk returns up to 500 arbitrary entries of all, and stops early once their string keys exceed MaxNameBytes.
+// Chunk returns as many arbitrary entries of all as fit into one field of a control message. It stops at 500 entries, or once the
+// string keys exceed MaxNameBytes in total.
 func Chunk[K comparable, V any](all map[K]V) map[K]V {
 	const limit = 500
 	part := make(map[K]V, min(len(all), limit))

@@ -15,10 +15,13 @@ import (
 
 // The protocol between an edge router and its interior router.
 //
-// Besides its control, packet and direct links, an edge attaches links on behalf of its clients. Each subscription link
-// belongs to one client, which its properties name. Each publish link carries the messages of all clients to one
-// address. Those are numbered, so that after a failover the edge can resend the unacknowledged ones to any interior
-// router: the store keeps each once, and direct subscribers get no second copy.
+// Besides the control, packet and direct links, an edge attaches links on behalf of its clients:
+//   - A subscription link belongs to one client, which the link's properties name.
+//   - A publish link carries the messages of many clients to one address. If several users publish to the address, each further
+//     user gets a separate link (LinkPrefixPublishFor).
+//
+// The edge numbers the published messages, so that after a failover it can resend the unacknowledged messages to any interior
+// router without causing duplicates. The store keeps each message once, and direct subscribers get no second copy.
 
 // EdgePreface is sent by an edge before the AMQP protocol header.
 const EdgePreface = "PHED"
@@ -32,16 +35,16 @@ const PropEdgeIncarnation amqp.Symbol = "posthouse:edge-incarnation"
 // PropEdgeMemory is the open property that holds the size of the edge's message memory, in bytes.
 const PropEdgeMemory amqp.Symbol = "posthouse:edge-memory"
 
-// PropEdgeSince is the open property that holds the connection time in Unix microseconds, by the edge's clock. If two
-// interior routers claim an edge, the one with the later time is right.
+// PropEdgeSince is the open property that holds the time at which the edge connected, in Unix microseconds by the edge's clock.
+// If two interior routers claim an edge, the claim with the later time wins.
 const PropEdgeSince amqp.Symbol = "posthouse:edge-since"
 
-// PropEdgeNeedsQuorum is the open property of an edge that has an alternative. A partitioned interior router refuses
-// it.
+// PropEdgeNeedsQuorum is the open property that an edge sets if it has an alternative to this interior router. A partitioned
+// interior router refuses such an edge.
 const PropEdgeNeedsQuorum amqp.Symbol = "posthouse:edge-needs-quorum"
 
-// Prefixes of the names of the links that an edge attaches for its clients. An address or a number follows. Links are
-// recognized by name, because clients choose the addresses.
+// Name prefixes of the links that an edge attaches for its clients. An address or a number follows the prefix. The kind of a link
+// is recognized by its name and not by its address, because clients choose the addresses.
 const (
 	LinkPrefixPublish    = "publish "
 	LinkPrefixPublishFor = "publish-for " // followed by a quoted user name and the address
@@ -49,35 +52,38 @@ const (
 	LinkPrefixSubscribe  = "subscribe "
 )
 
-// Properties of those links.
+// Properties of the links that an edge attaches for its clients.
 const (
-	// these three identify the client of a subscription: user, container-id and link name
+	// PropEdgeOwner, PropEdgeContainer and PropEdgeLink identify a subscription's client by user, container-id and link name.
 	PropEdgeOwner     amqp.Symbol = "posthouse:edge-owner"
 	PropEdgeContainer amqp.Symbol = "posthouse:edge-container"
 	PropEdgeLink      amqp.Symbol = "posthouse:edge-link"
 	PropEdgeReattach  amqp.Symbol = "posthouse:edge-reattach" // see store.SubscribeRequest.Reattach
 	PropEdgeRemote    amqp.Symbol = "posthouse:edge-remote"   // see store.SubscribeRequest.Remote
-	// in an attach response, and in the link's next attach: see store.SubscribeRequest.EarlierLink
+	// PropEdgeEarlierLink is set in an attach response, and the edge sends it back in the link's next attach. See
+	// store.SubscribeRequest.EarlierLink.
 	PropEdgeEarlierLink amqp.Symbol = "posthouse:edge-earlier-link"
-	// see EncodeReportedGaps
+	// PropEdgeGaps lists the gaps that the client has already been sent. See EncodeReportedGaps.
 	PropEdgeGaps amqp.Symbol = "posthouse:edge-gaps"
-	// in a flow: see store.Subscription.LateOutcome
+	// PropEdgeLateOutcome is sent in a flow frame. See store.Subscription.LateOutcome.
 	PropEdgeLateOutcome amqp.Symbol = "posthouse:edge-late-outcome"
-	// 16 bytes: the producer whose sequence numbers the delivery tags hold
+	// PropEdgeProducer is the 16-byte ID of the producer whose sequence numbers are in the link's delivery tags.
 	PropEdgeProducer amqp.Symbol = "posthouse:edge-producer"
 	PropEdgeResent   amqp.Symbol = "posthouse:edge-resent" // the highest sequence number that may have been sent before
-	// ulong: the link carries a single large message, whose sections before the body end within this many bytes
+	// PropEdgeLarge marks a link that carries a single large message. The value, a ulong, bounds the total size in bytes of the
+	// sections before the body.
 	PropEdgeLarge amqp.Symbol = "posthouse:edge-large"
 )
 
-// AnnotationDedupKey is the delivery annotation with the key of a named producer's message, encoded by AppendDedupKey.
+// AnnotationDedupKey is the delivery annotation that holds the deduplication key of a named producer's message, encoded by
+// AppendDedupKey.
 const AnnotationDedupKey amqp.Symbol = "x-opt-posthouse-key"
 
 // CondLinkEnded is the error condition with which an edge reports that its client's link ended abnormally. The info
 // field "event" holds the store.EndEvent.
 const CondLinkEnded amqp.Symbol = "posthouse:link-ended"
 
-// InfoBySubscriber is the info field that marks a rejection as a subscriber's, and not the store's.
+// InfoBySubscriber is the info field that marks a rejection as coming from a subscriber, and not from the store.
 const InfoBySubscriber amqp.Symbol = "posthouse:by-subscriber"
 
 // InfoOutcomeUnknown is the info field of a detach that holds the number of messages whose outcome is unknown.
@@ -85,22 +91,24 @@ const InfoOutcomeUnknown amqp.Symbol = "outcome-unknown"
 
 // FromEdge is a control message from an edge. Each field holds changes since the previous message.
 type FromEdge struct {
-	Interest map[string]bool `json:"interest,omitempty"` // whether its clients receive from each address
-	// detached subscriptions whose session or connection has ended, by SubscriptionID
-	Ended   map[Digest]store.EndEvent `json:"ended,omitempty"`
-	Deleted map[string]bool           `json:"deleted,omitempty"` // its temporary addresses that had links elsewhere, and are gone
-	// Resolve asks whether addresses are queues. A value that is not empty is the user for whom to auto-create the queue.
+	Interest map[string]bool `json:"interest,omitempty"` // whether the edge's clients receive from each address
+	// Ended lists the detached subscriptions whose session or connection has ended, by SubscriptionID.
+	Ended map[Digest]store.EndEvent `json:"ended,omitempty"`
+	// Deleted lists the edge's temporary addresses that had links at other routers, and no longer exist.
+	Deleted map[string]bool `json:"deleted,omitempty"`
+	// Resolve asks whether the addresses in its keys are queues. A non-empty value is the user for whom to auto-create the queue.
 	Resolve map[string]string `json:"resolve,omitempty"`
 }
 
-// Bounds of an encoded FromEdge. Each of its four maps holds one Chunk, which has up to 500 entries, and names that JSON can
-// escape to six times MaxNameBytes.
+// Bounds of an encoded FromEdge. Each of the four maps holds one Chunk, which has up to 500 entries. JSON escaping can grow the
+// names in a Chunk to six times MaxNameBytes. That makes about 2,000 entries and 6 MiB in total.
 const (
 	maxFromEdgeBytes = 8 << 20
 	maxFromEdgeItems = 4096
 )
 
-// DecodeFromEdge is DecodeControl for a message from an edge, which is not trusted. It checks the bounds before it decodes.
+// DecodeFromEdge is like DecodeControl, but checks the message's size and number of items before decoding, because an edge is not
+// trusted.
 func DecodeFromEdge(payload []byte, c *FromEdge) error {
 	if len(payload) > maxFromEdgeBytes {
 		return fmt.Errorf("the control message has %d bytes, and the limit is %d", len(payload), maxFromEdgeBytes)
@@ -117,16 +125,17 @@ func DecodeFromEdge(payload []byte, c *FromEdge) error {
 
 // ToEdge is a control message to an edge.
 type ToEdge struct {
-	// from store.Store.Policies; nil if unchanged, but always set in the first message
+	// Policies is the result of store.Store.Policies, or nil if unchanged. The first message always sets it.
 	Policies []byte `json:"policies"`
 	// Auth is the encoded auth.State, restricted to the edge's users; nil if unchanged or unknown.
 	Auth      []byte                   `json:"auth,omitempty"`
 	Members   *auth.Members            `json:"members,omitempty"`   // the cluster's member list; nil if unchanged or unknown
-	Addresses map[string]AddressStatus `json:"addresses,omitempty"` // the addresses that it publishes to
+	Addresses map[string]AddressStatus `json:"addresses,omitempty"` // the addresses that the edge publishes to
 	Network   *NetworkView             `json:"network,omitempty"`
-	Linked    map[string]bool          `json:"linked,omitempty"` // whether its temporary addresses have links elsewhere
-	Leave     bool                     `json:"leave,omitempty"`  // the interior router is stopping or drained
-	// the routers to which another edge of this name is attached
+	// Linked says whether each of the edge's temporary addresses has links at other routers.
+	Linked map[string]bool `json:"linked,omitempty"`
+	Leave  bool            `json:"leave,omitempty"` // the interior router is stopping or drained
+	// DuplicateAt names the routers to which another edge with the same name is attached.
 	DuplicateAt    string        `json:"duplicate_at,omitempty"`
 	PartitionedFor time.Duration `json:"partitioned_for,omitempty"` // how long the interior router has had no quorum
 
@@ -141,18 +150,19 @@ type NetworkView struct {
 	Nodes  []string          `json:"nodes"`  // the reachable routers
 }
 
-// AddressStatus is the store's admission for an address that an edge publishes to.
+// AddressStatus is the store's admission decision (store.Admission) for an address that an edge publishes to.
 type AddressStatus struct {
 	Durable bool `json:"durable,omitempty"`
-	Queue   bool `json:"queue,omitempty"` // when the status was sent; a change causes no update
-	// an encoded amqp.Rejected, so that the edge gives its own clients no copies of rejected messages
+	Queue   bool `json:"queue,omitempty"` // Queue may be out of date, because a change of Queue alone causes no update.
+	// Refusal is an encoded amqp.Rejected if the store rejects publishes. The edge needs it to avoid giving its own clients
+	// copies of rejected messages.
 	Refusal []byte `json:"refusal,omitempty"`
 }
 
-// QueueStatus is the interior router's statement about one address.
+// QueueStatus tells an edge whether an address is a queue.
 type QueueStatus struct {
 	Queue   bool   `json:"queue,omitempty"`   // each message goes to one receiver
-	Refusal []byte `json:"refusal,omitempty"` // an encoded amqp.Rejected: why the queue was not created
+	Refusal []byte `json:"refusal,omitempty"` // an encoded amqp.Rejected that says why the queue was not created
 	Creator string `json:"creator,omitempty"` // the user that Refusal applies to
 }
 
@@ -171,7 +181,7 @@ func ParseDedupKey(b []byte) (*store.DedupKey, bool) {
 		Window: store.DedupWindow{Millis: binary.BigEndian.Uint64(b[32:]), Messages: binary.BigEndian.Uint64(b[40:])}}, true
 }
 
-// PublishTag is the content of the delivery tag of an edge's publish.
+// PublishTag is the content of the delivery tag of a message that an edge publishes to its interior router.
 type PublishTag struct {
 	Number  uint64
 	Client  selector.ClientHash
@@ -205,7 +215,8 @@ func ParsePublishTag(b []byte) (t PublishTag, ok bool) {
 		Wait: min(store.OutageWait(b[25]), store.WaitForRecovery), Taken: b[26] != 0}, true
 }
 
-// StateBuffered is the outcome between nodes of a message that is accepted but that no subscriber has taken.
+// StateBuffered is the outcome between nodes for a message that is accepted, but that no subscriber has taken. Unlike accepted,
+// it does not end the pacing of the publisher; see forward/delivery/pacing.go.
 var StateBuffered amqp.DeliveryState = amqp.Rejected{Error: &amqp.Error{Condition: conditionBuffered}}
 
 const conditionBuffered amqp.Symbol = "posthouse:buffered"

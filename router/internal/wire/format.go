@@ -8,9 +8,11 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// FormatAMQP is the standard message-format (3.2.16). A message in any other format is opaque, so no annotations can be
-// added to it. From an edge and in the store it is therefore wrapped: it becomes the body of a standard message that
-// has AnnotationFormat. Clients cannot forge a wrapper, because their delivery annotations are dropped (3.2.2).
+// FormatAMQP is the standard message-format (3.2.16).
+//
+// A message in any other format is opaque, so the router cannot add annotations to it. Such a message is therefore wrapped when
+// an edge forwards it and when it is stored: the opaque message becomes the body of a standard message that has AnnotationFormat.
+// Clients cannot forge a wrapper, because the router drops their delivery annotations (3.2.2).
 const FormatAMQP = 0
 
 // AnnotationFormat is the delivery annotation that holds the format of a wrapped message.
@@ -27,8 +29,8 @@ func AppendWrapper(b []byte, format uint32, size int) []byte {
 	return binary.BigEndian.AppendUint32(b, uint32(size))
 }
 
-// Unwrap returns the format and content of a wrapped message whose head has been scanned. wrapped is false for any other
-// message. The data section of a streamed message has size 0 and extends to the end of the message.
+// Unwrap returns the format and content of a wrapped message. s must hold the scanned head of the message. wrapped is false if
+// the message is not wrapped. In a streamed message, the data section states a size of 0, and extends to the end of the message.
 func Unwrap(s *amqp.Sections, streamed bool) (format uint32, content []byte, wrapped bool, err error) {
 	v, err := s.DeliveryAnnotation(AnnotationFormat)
 	if v == nil || err != nil {
@@ -48,7 +50,7 @@ func Unwrap(s *amqp.Sections, streamed bool) (format uint32, content []byte, wra
 			content, wrapped = body.Binary()
 			break
 		}
-		// Callers check only the content, and then take it from the end of the message.
+		// The content must end the message, because callers validate only the content and then take it from the message's end.
 		wrapped = wrapped && bytes.HasSuffix(s.Tail(), content)
 	}
 	f, _ := v.Uint64()

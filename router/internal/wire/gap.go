@@ -8,14 +8,18 @@ import (
 	"github.com/posthouse/posthouse/router/common/store"
 )
 
-// A client's link outlives its edge's failover, and must not get a gap report twice. An edge does not parse stored
-// messages, so the interior router puts the mark of a report into the delivery tag. The edge collects the marks, and
-// hands them to the next interior router in PropEdgeGaps.
+// A client's link stays attached when its edge fails over to another interior router, and the client must not get the same gap
+// report twice. An edge does not parse stored messages, so the edge learns about the reports from delivery tags:
+//
+//  1. The interior router puts a report's store.GapMark, which says what drops the report covers, into the delivery tag.
+//  2. The edge collects the marks.
+//  3. After a failover, the edge passes the marks to the new interior router in PropEdgeGaps.
 
-// gapTagPrefix begins the tag of a delivery with a gap report. It is longer than the tags that package endpoint assigns.
+// gapTagPrefix begins the tag of a delivery with a gap report. The prefix is longer than the tags that package endpoint assigns,
+// so the two kinds of tag cannot be confused.
 const gapTagPrefix = "gap:."
 
-// GapTag returns the delivery tag for a report, or nil in the unlikely case that it is too long.
+// GapTag returns the delivery tag for a gap report, or nil in the unlikely case that the tag would exceed amqp.MaxTagSize.
 func GapTag(m store.GapMark) []byte {
 	tag := appendGapMark([]byte(gapTagPrefix), m)
 	if len(tag) > amqp.MaxTagSize {

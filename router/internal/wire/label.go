@@ -7,8 +7,8 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// FormatLabeled is the message-format (2.8.11) of a copy of a direct message between routers. Its payload is a Label, followed by
-// the message as a client gets it.
+// FormatLabeled is the message-format (2.8.11) in which a copy of a direct message travels between routers. The payload is a
+// Label, followed by the message as a client receives it.
 const FormatLabeled = 0x50480100
 
 // NumClasses is the number of priority classes of copies between routers. Order is preserved only within a class.
@@ -20,8 +20,8 @@ func ClassIndex(class endpoint.Priority) int { return int(class - endpoint.Prior
 // DirectLinks holds the names of the links for direct messages, from the lowest priority to the highest.
 var DirectLinks = [NumClasses]string{LinkDirect + ".low", LinkDirect, LinkDirect + ".high"}
 
-// StateNotSelected settles a copy that matched none of the selectors at the receiving router. It counts as "no receiver", whereas
-// settling without a state means that the receivers have left.
+// StateNotSelected settles a copy that matched none of the selectors at the receiving router. This state counts as "no receiver",
+// whereas settling without a state means that the receivers have left.
 var StateNotSelected = amqp.Rejected{Error: &amqp.Error{Condition: "posthouse:not-selected"}}
 
 // IsNotSelected reports whether state is StateNotSelected.
@@ -35,25 +35,27 @@ const NoPath = ""
 
 // A Label tells the next router what to do with a copy of a direct message.
 //
-// Delivery annotations (3.2.2) could say the same, but they lie inside the message. Each hop would have to encode the message's
-// head again, once to add them and once to remove them.
+// Delivery annotations (3.2.2) could carry the same information, but they are part of the message. Each hop would have to
+// re-encode the message's head twice, once to add the annotations and once to remove them.
 type Label struct {
-	Address string // empty for a flush marker
+	Address string // empty for a flush marker; see forward/multicast/switch.go
 	Path    string // the routers that get a multicast copy; empty for an anycast or temporary address, and for an edge
 	User    uint64 // a hash of the publisher's user; 0 without a login
 	Format  uint32 // the message-format that the publisher used
 
-	// Publisher tells the user's clients apart, so that one's large message does not delay the others. It need not be unique.
+	// Publisher distinguishes the clients of one user, so that one client's large message does not delay the other clients. The
+	// value need not be unique.
 	Publisher uint32
 	Priority  endpoint.Priority
 
 	ToQueue    bool // the address is a queue, so only wildcard subscribers get the copy
-	OnEnqueue  bool // the copy is accepted when it is enqueued, instead of by its subscribers
+	OnEnqueue  bool // the copy is accepted when it is enqueued, regardless of subscribers' outcomes
 	Presettled bool // the publisher sent the message settled
-	Bundle     bool // a run follows, and not one message; it needs BundlesVersion
+	Bundle     bool // a bundle follows instead of one message; requires BundlesVersion
 }
 
-// The encoding of a label is its fixed fields, in big-endian order, and then the address and the path, each after its length as a uvarint.
+// Offsets in an encoded label. The fixed fields come first, in big-endian order. The address and the path follow, each preceded
+// by its length as a uvarint.
 const (
 	labelFlagsAt     = 0
 	labelFormatAt    = 1
@@ -94,7 +96,8 @@ func (l *Label) Append(b []byte) []byte {
 	return append(binary.AppendUvarint(b, uint64(len(l.Path))), l.Path...)
 }
 
-// Bounds in bytes, far above what a working router sends. Nothing is charged for the strings of a decoded label.
+// Bounds in bytes, far above what a correct router sends. The bounds are needed because the strings of a decoded label are not
+// charged to any memory budget.
 const (
 	maxLabelAddress = 2 << 10
 	maxLabelPath    = 60 << 10
@@ -102,8 +105,8 @@ const (
 
 var errTruncatedLabel = amqp.Errorf(amqp.ErrCondDecodeError, "the label of a copy between routers is truncated")
 
-// Decode replaces l by the label at the start of payload, and returns the rest. l does not alias payload. Decode allocates only for
-// a string that differs from the one in l, so a link should keep one Label for all its copies.
+// Decode overwrites l with the label at the start of payload, and returns the rest of payload. l does not alias payload. Decode
+// allocates only if the address or path differs from the value already in l, so a link should reuse one Label for all its copies.
 func (l *Label) Decode(payload []byte) (message []byte, err error) {
 	if len(payload) < labelFixedSize {
 		return nil, errTruncatedLabel

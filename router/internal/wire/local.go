@@ -23,8 +23,9 @@ const (
 	LinkStream   = "posthouse.stream"   // streamed messages; several links, each in its own session
 )
 
-// PropFormation is the property of the open frame with which a router tells a client its auth.Guard.Formation. A bridge
-// recognizes its own cluster by it. PropCluster would not do, because most clusters keep the default name.
+// PropFormation is the property of the open frame in which a router sends its auth.Guard.Formation to a client. A bridge uses the
+// property to detect that it has connected to its own cluster. PropCluster is not suitable, because most clusters keep the
+// default name.
 const PropFormation amqp.Symbol = "posthouse:formation"
 
 // Properties of the open frame between routers.
@@ -34,21 +35,22 @@ const (
 	PropStart   amqp.Symbol = "posthouse:start" // Local.Start
 )
 
-// InboundCredit is the credit of a link from another router. It is replenished as soon as a message arrives: messages
-// for slow clients wait in those clients' buffers and not on this link, so that no address blocks another.
+// InboundCredit is the credit of a link from another router. The credit is replenished as soon as a message arrives. Messages for
+// a slow client wait in that client's buffer and not on the link, so that one address cannot block another.
 const InboundCredit = 4096
 
 // Local describes this router to the routers that it connects to. It is immutable.
 type Local struct {
 	Node    string
 	Cluster string
-	// Start is when the router started, in Unix microseconds. It tells apart two routers that have the same name.
+	// Start is when the router started, in Unix microseconds. Start distinguishes two routers that have the same name.
 	Start uint64
 	// MaxClientMessage is the largest message that a client may send, in bytes.
 	MaxClientMessage int64
 	// StreamThreshold is the size in bytes above which a client's message is forwarded in parts.
 	StreamThreshold int64
-	// StreamReadAhead is endpoint.Config.StreamReadAhead. The link to another router may be as slow as that to a client.
+	// StreamReadAhead is endpoint.Config.StreamReadAhead. It applies between routers too, because the link to another router may
+	// be as slow as a link to a client.
 	StreamReadAhead int64
 	// IdleTimeout is how long another router may be silent before it counts as down.
 	IdleTimeout time.Duration
@@ -57,8 +59,8 @@ type Local struct {
 	Logger      *slog.Logger
 }
 
-// sessionWindowBytes bounds the bytes that may still arrive after a session between routers is throttled. It is larger than a
-// client's window because messages share it and the round trip may be long.
+// sessionWindowBytes bounds the bytes that may still arrive after a session between routers is throttled. The window is larger
+// than a client's window because many messages share it and the round trip may be long.
 const sessionWindowBytes = 4 << 20
 
 const maxFrameSize = 256 << 10
@@ -68,7 +70,8 @@ func (l *Local) PeerConfig() endpoint.Config {
 	return endpoint.Config{
 		ContainerID: l.Node, MaxFrameSize: maxFrameSize, SessionWindow: 1 << 14, WindowBytes: sessionWindowBytes,
 		MaxMessageSize: l.MaxMessageSize(), IdleTimeout: l.IdleTimeout, HandshakeTimeout: l.IdleTimeout, Budget: l.Budget, Internal: true,
-		StreamReadAhead: l.StreamReadAhead + maxFrameSize, // a whole message stays whole with its label
+		// The margin lets a message that was read ahead completely still fit with its label.
+		StreamReadAhead: l.StreamReadAhead + maxFrameSize,
 		Properties:      WithVersions(map[amqp.Symbol]any{PropCluster: l.Cluster, PropNode: l.Node, PropStart: l.Start}),
 	}
 }
@@ -76,26 +79,28 @@ func (l *Local) PeerConfig() endpoint.Config {
 // EdgeConfig returns the configuration of either end of a connection between an edge and an interior router.
 func (l *Local) EdgeConfig() endpoint.Config {
 	cfg := l.PeerConfig()
-	// The connection carries clients' publishes, so it is subject to backpressure, but only as a last resort.
+	// The connection carries clients' publishes, so backpressure applies to it, but only as a last resort.
 	cfg.Trunk = true
 	cfg.Internal = false
 	cfg.StreamThreshold = l.StreamThreshold
 	cfg.ChannelMax = 65535
 	cfg.HandleMax = 65535
 	cfg.MaxLinks = 1 << 17
-	cfg.MaxAttachBytes = 1 << 40                 // one user could exhaust a bound on the connection, so the users' accounts apply instead
-	cfg.MaxRefusedLinks = 2 * MaxPendingAttaches // the refused links of one burst may not be detached yet when the next burst arrives
+	// One user could exhaust a bound on the whole connection, so the users' accounts limit the attaches instead.
+	cfg.MaxAttachBytes = 1 << 40
+	// The refused links of one burst of attaches may not be detached yet when the next burst arrives.
+	cfg.MaxRefusedLinks = 2 * MaxPendingAttaches
 	return cfg
 }
 
-// MaxMessageSize returns the largest message between routers, in bytes: a client's message plus a label or annotations,
-// and at least enough for any waypoint packet.
+// MaxMessageSize returns the maximum size of a message between routers, in bytes. The size allows for a client's message plus a
+// label or annotations, and for any waypoint packet.
 func (l *Local) MaxMessageSize() uint64 {
 	return uint64(max(l.MaxClientMessage, 16<<20)) + 64<<10
 }
 
-// CheckOpen returns the name of the router that sent an open frame, or an error if it is not a compatible router of
-// this cluster.
+// CheckOpen returns the name of the router that sent an open frame, or an error if the sender is not a compatible router of this
+// cluster.
 func (l *Local) CheckOpen(remote *amqp.Open) (name string, err *amqp.Error) {
 	cluster, _ := remote.Properties[PropCluster].(string)
 	name, _ = remote.Properties[PropNode].(string)
@@ -113,8 +118,9 @@ func (l *Local) CheckOpen(remote *amqp.Open) (name string, err *amqp.Error) {
 	return name, nil
 }
 
-// VerifyName checks that the peer's TLS certificate has exactly the DNS name node. Matching as for a host would ignore case
-// and a final dot, which select another grant. It accepts a connection without a certificate.
+// VerifyName checks that node is exactly one of the DNS names in the peer's TLS certificate. Host name matching would ignore case
+// and a final dot, so a peer could choose a name that selects another grant. VerifyName accepts a connection without a
+// certificate.
 func VerifyName(nc net.Conn, node string) error {
 	// The TLS connection may be wrapped, so each layer is tried in turn.
 	for {
@@ -132,8 +138,8 @@ func VerifyName(nc net.Conn, node string) error {
 	}
 }
 
-// CheckGrant returns an error unless the router that has proved its name on nc may join as an interior router, or as an
-// edge. It counts and logs a refusal.
+// CheckGrant returns an error unless the named router may join the network: as an interior router if interior is set, and
+// otherwise as an edge. The router must have proved its name on nc. A refusal is counted and logged.
 func (l *Local) CheckGrant(nc net.Conn, name string, interior bool) *amqp.Error {
 	err := l.Guard.Admit(name, interior)
 	if err == nil {
@@ -143,7 +149,7 @@ func (l *Local) CheckGrant(nc net.Conn, name string, interior bool) *amqp.Error 
 	return Unauthorized(err)
 }
 
-// Unauthorized converts the error of a permission check for an AMQP peer.
+// Unauthorized converts the error of a permission check into an amqp:unauthorized-access error.
 func Unauthorized(err error) *amqp.Error {
 	return &amqp.Error{Condition: amqp.ErrCondUnauthorizedAccess, Description: err.Error()}
 }
@@ -151,8 +157,8 @@ func Unauthorized(err error) *amqp.Error {
 // DuplicateNameHint ends every message about two routers with the same name.
 const DuplicateNameHint = "names must be unique in a network: rename one of them (setting node) and restart it"
 
-// DuplicateNameTimeout is how long a name may appear to belong to two routers before that is reported. A restart or a
-// failover looks the same for a few seconds, until the old connection times out.
+// DuplicateNameTimeout is how long a name may appear to belong to two routers before the conflict is reported. A restart or a
+// failover looks like a conflict for a few seconds, until the old connection times out.
 const DuplicateNameTimeout = 15 * time.Second
 
 // LogLimiter suppresses a repeated log message, such as the refusal of a router that keeps reconnecting.
@@ -164,7 +170,7 @@ type LogLimiter struct {
 // maxRecentMessages bounds the messages that a LogLimiter remembers.
 const maxRecentMessages = 16
 
-// Allow reports whether text should be logged: it differs from the recent messages, or was last logged a minute ago.
+// Allow reports whether text should be logged, which is the case unless the same text was logged within the last minute.
 func (l *LogLimiter) Allow(text string, now time.Time) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -172,7 +178,7 @@ func (l *LogLimiter) Allow(text string, now time.Time) bool {
 		return false
 	}
 	if l.last == nil || len(l.last) == maxRecentMessages {
-		// Starting afresh bounds the map. At worst a message is logged again early.
+		// Clearing the map bounds its size. At worst, a message is logged again too early.
 		l.last = map[string]time.Time{}
 	}
 	l.last[text] = now

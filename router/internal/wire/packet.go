@@ -11,30 +11,32 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// NoGroup stands in for the Raft group of a packet that belongs to none, or that travels to or from an edge.
+// NoGroup is the group number of a packet that belongs to no Raft group, or that travels to or from an edge.
 const NoGroup uint32 = math.MaxUint32
 
 // metaGroup is the Raft group that grants leases.
 const metaGroup uint32 = 0
 
-// PacketQueue sends waypoint packets on a connection to another router, each as a presettled message with one data
-// section. The zero value has no link. It is guarded by its owner's lock.
+// PacketQueue sends waypoint packets on a connection to another router, each as a presettled message with one data section. The
+// zero value has no link. The queue's owner must guard the queue with a lock.
 //
-// The owner attaches LinkWaypoint, which carries the packets of NoGroup. The queue attaches another link in the same
-// session for each Raft group, when the group's first packet is sent. Each link has its own credit and queue, and the
-// connection's writer serves the links in turn, frame by frame, so a group's backlog delays only that group. Meta's
-// link has high priority, because a late lease renewal stops all durable publishing at a router.
+// Each Raft group has a separate link, so that one group's backlog delays only that group. The owner attaches LinkWaypoint, which
+// carries the packets of NoGroup. When a group sends its first packet, the queue attaches the group's link in the same session:
+// "posthouse.waypoint.3" for group 3. Each link has its own credit and queue, and the connection's writer serves the links
+// round-robin, frame by frame.
+//
+// The meta group's link has high priority, because a late lease renewal stops all durable publishing at a router.
 type PacketQueue struct {
-	main   *endpoint.Sender // LinkWaypoint; nil while there is none
-	paused bool             // another connection is about to take over
+	main   *endpoint.Sender // the LinkWaypoint link; nil while there is none
+	paused bool             // packets wait, because another connection is about to take over
 	groups []*groupQueue
-	size   int64 // of the waiting packets of all groups
+	size   int64 // bytes in the waiting packets of all groups
 }
 
 // groupQueue is one group's part of a PacketQueue.
 type groupQueue struct {
 	group   uint32
-	link    *endpoint.Sender // nil until it is needed on the current connection
+	link    *endpoint.Sender // nil until the group sends on the current connection
 	waiting []queuedPacket   // packets that wait for credit or for the end of a pause
 	size    int64
 }
@@ -44,9 +46,9 @@ type queuedPacket struct {
 	header []byte
 }
 
-// maxQueuedBytes bounds the waiting packets of all groups. Waypoints limit their own data in flight, so reaching it
-// means that the other router is not reading. A group may always queue reservedBytes, so that a blocked group cannot
-// shut out the others.
+// maxQueuedBytes bounds the waiting packets of all groups together. Waypoints limit their own data in flight, so the bound is
+// reached only if the other router is not reading. A group may always queue reservedBytes, so that a blocked group cannot starve
+// the other groups.
 const (
 	maxQueuedBytes = 64 << 20
 	reservedBytes  = 1 << 20
@@ -70,7 +72,7 @@ func PacketHeader(from, to string) []byte {
 	return b
 }
 
-// DecodePacket returns a copy of a packet's content. from and to are empty unless it has a PacketHeader.
+// DecodePacket returns a copy of a packet's content. from and to are empty unless the packet has a PacketHeader.
 func DecodePacket(payload []byte) (content []byte, from, to string, err error) {
 	var s amqp.Sections
 	if err := s.Scan(payload); err != nil {
@@ -119,7 +121,7 @@ func (q *PacketQueue) Send(local *Local, group uint32, header, content []byte) b
 	return true
 }
 
-// sendOne passes a packet to its group's link and releases it. It returns false if the packet must wait.
+// sendOne passes a packet to its group's link, and releases the packet's message. It returns false if the packet must wait.
 func (q *PacketQueue) sendOne(local *Local, g *groupQueue, x queuedPacket, b *endpoint.Batch) bool {
 	if q.paused || (g.link == nil && !q.attach(local, g)) {
 		return false
@@ -129,7 +131,7 @@ func (q *PacketQueue) sendOne(local *Local, g *groupQueue, x queuedPacket, b *en
 	head := [8]byte{0x00, 0x53, byte(amqp.CodeData), 0xb0, byte(size >> 24), byte(size >> 16), byte(size >> 8), byte(size)}
 	out := endpoint.Outgoing{Prefix: head[:], Tail: x.msg.Bytes(), Message: x.msg, Settled: true}
 	if x.header != nil {
-		// The capped slice makes append copy, so the caller's header is not written to.
+		// Capping the slice makes append copy it, so that the caller's header is not modified.
 		out.Prefix = append(x.header[:len(x.header):len(x.header)], head[:]...)
 	}
 	if _, err := g.link.Send(&out, b); !local.SentOrDropped(g.link, err) {
@@ -139,7 +141,7 @@ func (q *PacketQueue) sendOne(local *Local, g *groupQueue, x queuedPacket, b *en
 	return true
 }
 
-// attach sets g.link. It fails only if the connection is ending. The data of a new link is its name.
+// attach sets g.link, and fails only if the connection is ending. The user data of a new link is the link's name.
 func (q *PacketQueue) attach(local *Local, g *groupQueue) bool {
 	if g.group == NoGroup {
 		g.link = q.main
@@ -158,8 +160,8 @@ func (q *PacketQueue) attach(local *Local, g *groupQueue) bool {
 	return true
 }
 
-// SentOrDropped reports whether a send that returned err needs no retry. It logs a message that is too large to ever be
-// sent.
+// SentOrDropped reports whether a send that returned err needs no retry: either the message was sent, or it is too large to ever
+// be sent. The second case is logged.
 func (l *Local) SentOrDropped(link *endpoint.Sender, err error) bool {
 	if errors.Is(err, endpoint.ErrTooLarge) {
 		l.Logger.Error("dropped a message that exceeds the other router's size limit",
@@ -184,7 +186,8 @@ func (q *PacketQueue) Flush(local *Local, b *endpoint.Batch) {
 	}
 }
 
-// Written reports whether the links have written all packets that were passed to them. Others may still be waiting.
+// Written reports whether the links have written all packets that were passed to them. Further packets may still be waiting in
+// the queue.
 func (q *PacketQueue) Written() bool {
 	return !slices.ContainsFunc(q.groups, func(g *groupQueue) bool { return g.link != nil && g.link.Outstanding() > 0 })
 }
@@ -199,7 +202,7 @@ func (q *PacketQueue) Close() {
 	*q = PacketQueue{}
 }
 
-// SetLink makes the queue send on the connection of link, which is a LinkWaypoint, and ends a pause.
+// SetLink makes the queue send on the connection of link, which must be a LinkWaypoint link. SetLink also ends a pause.
 func (q *PacketQueue) SetLink(link *endpoint.Sender) {
 	q.main = link
 	q.paused = false
@@ -212,5 +215,5 @@ func (q *PacketQueue) SetLink(link *endpoint.Sender) {
 // HasLink reports whether the queue has a link.
 func (q *PacketQueue) HasLink() bool { return q.main != nil }
 
-// SetPaused makes packets wait in the queue, or lets them go with the next flush.
+// SetPaused pauses or resumes sending. While the queue is paused, packets wait in it. After the pause, the next Flush sends them.
 func (q *PacketQueue) SetPaused(paused bool) { q.paused = paused }

@@ -8,8 +8,8 @@ import (
 
 // Message annotations that tell a subscriber where a message comes from.
 const (
-	// AnnotationAddress is the address that the message was published to, a string. Only wildcard subscribers
-	// get it, and those who receive stored messages of an exchange.
+	// AnnotationAddress is the address that the message was published to, a string. Only wildcard subscribers and the consumers
+	// of an exchange's stored messages get this annotation.
 	AnnotationAddress amqp.Symbol = "x-opt-posthouse-address"
 	// AnnotationSequence is a stored message's position in its shard, a ulong.
 	AnnotationSequence amqp.Symbol = "x-opt-posthouse-sequence"
@@ -35,8 +35,9 @@ func removeReserved(entries amqp.MapReader) (changes []amqp.Change) {
 	return changes
 }
 
-// CheckOpaque returns an error if a message in another format has a reserved annotation. The router must not edit such
-// a message, and most clients decode it regardless of its format.
+// CheckOpaque returns an error if a message in a format other than FormatAMQP has a reserved annotation. The router cannot remove
+// the annotation, because such a message must not be edited. But most clients decode a message regardless of its format, and
+// would see the annotation.
 func CheckOpaque(s *amqp.Sections) *amqp.Error {
 	for _, x := range []amqp.Section{amqp.SectionDeliveryAnnotations, amqp.SectionMessageAnnotations} {
 		if changes := removeReserved(s.Map(x)); changes != nil {

@@ -8,10 +8,11 @@ import (
 // PropSubscription is the link property that names a durable subscription.
 const PropSubscription amqp.Symbol = "posthouse:subscription"
 
-// PropShared is the link property that shares that subscription. In an attach response or a flow, it reports a shared one.
+// PropShared is the link property that requests a shared subscription. In an attach response or a flow frame, PropShared reports
+// that the subscription is shared.
 const PropShared amqp.Symbol = "posthouse:shared"
 
-// PropertyText returns the value of a link property, and whether it is a string or a symbol.
+// PropertyText returns the text of a link property. ok is false unless v is a string or a symbol.
 func PropertyText(v any) (text string, ok bool) {
 	if s, ok := v.(amqp.Symbol); ok {
 		return string(s), true
@@ -20,8 +21,8 @@ func PropertyText(v any) (text string, ok bool) {
 	return text, ok
 }
 
-// SubscriptionID identifies a durable subscription in the whole network: by its owner and its name, or else by its
-// owner, container-id and link name.
+// SubscriptionID identifies a durable subscription in the whole network. The ID is a digest of the owner and the subscription's
+// name or, if the link gives no name, of the owner, container-id and link name.
 func SubscriptionID(r *store.SubscribeRequest) Digest {
 	if name, _ := PropertyText(r.Properties[PropSubscription]); name != "" {
 		return DigestOf(r.Owner, name)

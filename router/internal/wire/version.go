@@ -18,7 +18,8 @@ func WithVersions(properties map[amqp.Symbol]any) map[amqp.Symbol]any {
 	return properties
 }
 
-// Negotiate returns the protocol version to use with the node that sent an open frame, or an error if they share none.
+// Negotiate returns the protocol version to use with the node that sent an open frame, or an error if the two nodes have no
+// version in common.
 func Negotiate(remote *amqp.Open) (version uint8, err error) {
 	var peer protocol.Range
 	peer.Min, _ = remote.Properties[PropMinVersion].(uint8)

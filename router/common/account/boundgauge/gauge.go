@@ -1,5 +1,5 @@
-// Package boundgauge exports the use of all shared bounds as one metric, so that one alert covers them. It is apart from package
-// account so that the Go clients do not depend on Prometheus.
+// Package boundgauge exports the usage of all shared bounds as one metric, so that a single alert covers every bound. The package
+// is separate from package account so that the Go clients do not depend on Prometheus.
 package boundgauge
 
 import (
@@ -8,9 +8,10 @@ import (
 	"github.com/posthouse/posthouse/router/common/account"
 )
 
-// New returns the series of one resource. shard is empty unless each shard has its own bound.
+// New returns the gauge for one resource. shard is empty unless each shard has a separate bound.
 //
-// Each scrape calls used. It should leave out whatever gives way on demand, because a healthy node may fill the bound with that.
+// Each scrape calls used. The result of used should exclude anything that can be evicted on demand, because a healthy node may
+// fill the bound with evictable data.
 func New(r account.Resource, shard string, bound uint64, used func() uint64) prometheus.Collector {
 	opts := prometheus.GaugeOpts{
 		Name:        "posthouse_shared_bound_used_ratio",

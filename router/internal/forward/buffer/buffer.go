@@ -1,10 +1,12 @@
-// Package buffer holds the copies of direct messages that wait for a receiver, within bounds. It also divides the router's
+// Package buffer provides bounded lists for the copies of direct messages that wait for a receiver. It also divides the router's
 // message memory among the users (memory.go).
 //
-// A copy is either paced or counted. A paced copy holds its publisher's credit, which bounds such copies (see package delivery).
-// Any other counts against the buffer's Window, and is dropped if it does not fit.
+// A copy is either paced or counted. A paced copy holds its publisher's credit, so credit bounds the paced copies (see package
+// delivery). A counted copy counts against the buffer's Window, and is dropped if it does not fit. A paced copy becomes counted
+// when its pacing ends. For example, if a faster subscriber takes 30 messages that are paced in this buffer, and the Window has
+// room for only 20 more copies, the next Sweep drops the last 10.
 //
-// A Buffer has no lock and no goroutine. Its owner decides which copies are paced, and when they are sent.
+// A Buffer has no lock and no goroutine. The owner decides which copies are paced, and when copies are sent.
 package buffer
 
 import (
@@ -17,8 +19,8 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 )
 
-// Window bounds the copies that may wait for one receiver: their number, their total size, and how long each waits. Each message of
-// a run counts as a copy.
+// Window bounds the copies that may wait for one receiver: the number, the total size, and how long each copy waits. Each message
+// of a bundle counts as a copy.
 type Window struct {
 	Copies  int
 	Bytes   int64
@@ -28,37 +30,38 @@ type Window struct {
 // Copy is a message in a buffer.
 type Copy struct {
 	Delivery *delivery.Delivery
-	Path     string // wire.Label.Path, for another router
+	Path     string // wire.Label.Path, if the copy is for another router
 	Seq      uint64 // the order of arrival, from 1
-	Returns  uint16 // how often a client has given it back
-	Failures uint16 // those among Returns that raise its delivery-count
-	Paced    bool   // it is one of the delivery's waiters
-	Expires  bool   // it holds up its publisher, and is dropped after Window.Timeout
-	Copied   bool   // in a temporary queue: consumers at other routers have it too
+	Returns  uint16 // how often a client has given the copy back
+	Failures uint16 // how many of Returns raise the delivery-count
+	Paced    bool   // the copy holds its publisher's credit; see delivery.Delivery.AddWaiter
+	Expires  bool   // the copy blocks its publisher, so it is dropped after Window.Timeout
+	Copied   bool   // in a temporary queue: consumers at other routers also got a copy
 
-	Messages uint8 // still to be sent; 1 unless it is a run
-	Sent     uint8 // the messages of a run that have been sent
+	Messages uint8 // messages still to be sent; 1 unless the copy is a bundle
+	Sent     uint8 // messages of a bundle that have been sent
 
-	size  int64 // what it counts against the window
+	size  int64 // bytes that count against the window
 	since time.Time
 }
 
 // Config configures a buffer.
 type Config struct {
 	Window Window
-	// Memory is charged for the copies. If it has no user, the payloads stay charged to their publishers.
+	// Memory is charged for the copies. If Memory has no user, the payloads stay charged to their publishers.
 	Memory *UserMemory
-	// ForRouter exempts the buffer from the bounds that keep clients from taking the last memory.
+	// ForRouter marks a buffer for another router, which is exempt from the bounds that keep clients from exhausting the memory.
 	ForRouter bool
-	// Dropped is called for each copy that the buffer drops. For a client's run it may be called twice, with some messages each time.
+	// Dropped is called for each copy that the buffer drops. For a bundle in a client's buffer, Dropped may be called twice, each
+	// time with some of the messages.
 	Dropped func(d *delivery.Delivery, messages int, cause delivery.Cause, b *endpoint.Batch)
 }
 
-// Buffer is a list of copies, ordered by Copy.Seq. It holds a reference to each.
+// Buffer is a list of copies, ordered by Copy.Seq. It holds a reference to each copy's delivery.
 type Buffer struct {
 	Config
 
-	copies  []Copy // from head on; the capacity is charged to Memory
+	copies  []Copy // valid from index head; the capacity is charged to Memory
 	head    int
 	lastSeq uint64
 	stalled time.Time // see StalledSince
@@ -90,7 +93,8 @@ func (q *Buffer) Search(seq uint64) int {
 	return sort.Search(len(copies), func(i int) bool { return copies[i].Seq >= seq })
 }
 
-// StalledSince returns since when copies have waited without any being removed, or zero if none waits.
+// StalledSince returns the time since which copies have been waiting and none has been removed, or the zero time if no copy
+// waits.
 func (q *Buffer) StalledSince() time.Time { return q.stalled }
 
 // IsMoving reports whether the buffer has been stalled for less than Window.Timeout.
@@ -98,32 +102,35 @@ func (q *Buffer) IsMoving(now time.Time) bool {
 	return q.stalled.IsZero() || now.Sub(q.stalled) < q.Window.Timeout
 }
 
-// minCopies is how many copies of any size fit into a client's window, while its user holds less than a third of the memory. With room for
-// only one or two large messages, a subscriber would lose one as soon as another subscriber is a moment ahead.
+// minCopies is how many copies of any size fit into a client's window, as long as the user holds less than a third of the memory.
+// With room for only one or two large messages, a subscriber would lose a message as soon as another subscriber is slightly
+// ahead.
 const minCopies = 8
 
-// NewCopy returns the next copy, which the caller sends at once or passes to Add.
+// NewCopy returns a copy of d with the next Seq. The caller sends the copy at once or passes it to Add.
 func (q *Buffer) NewCopy(d *delivery.Delivery) Copy {
 	q.lastSeq++
 	size := int64(d.Content.Size())
 	if size > delivery.MaxInline && !q.ForRouter && q.Memory.Held() < q.Memory.Limit()/3 && !q.Memory.UnderPressure() {
-		// One more share is left for the small messages in between.
+		// Count a large message as at most a ninth of the window. minCopies of them then leave a ninth for the small messages in
+		// between.
 		size = min(size, q.Window.Bytes/(minCopies+1))
 	}
 	return Copy{Delivery: d, Seq: q.lastSeq, Messages: uint8(d.Messages()), size: size}
 }
 
-// Fits reports whether c can be counted within the given part of the window: 1 for all of it, 2 for half. A single copy may exceed
-// the bytes of the whole window, so that no message is too large to wait.
+// Fits reports whether c fits as a counted copy into 1/divisor of the window. With a divisor of 1, c always fits if there is no
+// other counted copy, so that no message is too large to wait.
 func (q *Buffer) Fits(c *Copy, divisor int) bool {
 	isOnlyCopy := q.counted.copies == 0 && divisor == 1
 	fitsByCount := q.counted.copies+int(c.Messages) <= q.Window.Copies/divisor
 	return isOnlyCopy || (fitsByCount && q.counted.bytes+c.size <= q.Window.Bytes/int64(divisor))
 }
 
-// Add appends c or drops it. c.Paced asks for pacing, which may have ended already. An idle receiver gets less memory.
+// Add appends c, or drops c if there is no room. c.Paced requests pacing, but c is counted if the delivery's pacing has already
+// ended. idle means that the receiver is not active, and gets less memory; see UserMemory.SlotsExhausted.
 func (q *Buffer) Add(c Copy, idle bool, b *endpoint.Batch) {
-	// Credit bounds paced copies only for each publisher. Under memory pressure, their total is bounded too.
+	// Credit bounds the paced copies only per publisher. When memory is low, their total is bounded too.
 	tooMuchPaced := !q.ForRouter && q.paced.bytes > q.Window.Bytes && q.Memory.IsLow()
 	if q.Memory.Exhausted() || tooMuchPaced {
 		q.Dropped(c.Delivery, int(c.Messages), delivery.DropMemory, b)
@@ -141,7 +148,8 @@ func (q *Buffer) Add(c Copy, idle bool, b *endpoint.Batch) {
 	q.insert(q.Len(), c)
 }
 
-// trim drops the last messages of a client's run, if the window has room for only some. A router gets a run whole or not at all.
+// trim drops the last messages of a bundle if a client's window has room for only some of the messages. A router gets a bundle
+// whole or not at all.
 func (q *Buffer) trim(c *Copy, b *endpoint.Batch) {
 	room := q.Window.Copies - q.counted.copies
 	if excess := int(c.Messages) - room; excess > 0 && room > 0 && !q.ForRouter {
@@ -150,7 +158,7 @@ func (q *Buffer) trim(c *Copy, b *endpoint.Batch) {
 	}
 }
 
-// refusal returns the cause why c cannot be counted.
+// refusal returns why c must be dropped instead of counted, or delivery.NotDropped.
 func (q *Buffer) refusal(c *Copy, idle bool) delivery.Cause {
 	switch {
 	case !q.Fits(c, 1):
@@ -165,7 +173,7 @@ func (q *Buffer) refusal(c *Copy, idle bool) delivery.Cause {
 func (q *Buffer) Remove(i int, b *endpoint.Batch) {
 	copies := q.Copies()
 	c := copies[i]
-	copy(copies[1:], copies[:i]) // the gap is usually at the front
+	copy(copies[1:], copies[:i]) // shift the earlier copies, because i is usually near the front
 	copies[0] = Copy{}
 	q.head++
 	q.stalled = time.Time{}
@@ -175,7 +183,7 @@ func (q *Buffer) Remove(i int, b *endpoint.Batch) {
 	q.release(&c, b)
 }
 
-// ReplaceFirst replaces the first copy by what is left of it, after some messages of its run have been sent.
+// ReplaceFirst replaces the first copy, a bundle, by its remainder after some of the messages have been sent.
 func (q *Buffer) ReplaceFirst(left Copy) {
 	first := &q.copies[q.head]
 	q.count(first, -1)
@@ -184,8 +192,9 @@ func (q *Buffer) ReplaceFirst(left Copy) {
 	q.stalled = time.Now()
 }
 
-// UnpaceOldest returns the credit of the oldest paced copy, if it fits into the given part of the window (see Fits). The owner calls it
-// for each copy that a client consumes, so that publishers keep moving while the client works through its prefetch.
+// UnpaceOldest turns the oldest paced copy into a counted copy, which returns the publisher's credit, provided that the copy fits
+// into 1/divisor of the window (see Fits). The owner calls UnpaceOldest for each copy that a client consumes, so that publishers
+// keep moving while the client works through its prefetch.
 func (q *Buffer) UnpaceOldest(divisor int, b *endpoint.Batch) {
 	if q.paced.copies == 0 || q.counted.copies >= q.Window.Copies/divisor {
 		return
@@ -202,17 +211,17 @@ func (q *Buffer) UnpaceOldest(divisor int, b *endpoint.Batch) {
 
 // Rules says how Sweep treats the copies.
 type Rules struct {
-	UnpaceUpTo uint64 // publishers no longer wait for the copies up to this Seq
+	UnpaceUpTo uint64 // stop pacing the copies up to this Seq
 	Idle       bool   // as in Add; while memory is short, all copies of an idle receiver expire
 }
 
-// NeedsSweep reports whether the owner must call Sweep before Add. Pacing ends without notice to the buffer, so copies that
-// should count against the window would otherwise pile up between two ticks.
+// NeedsSweep reports whether the owner must call Sweep before Add. The buffer is not notified when a delivery's pacing ends, so
+// copies that should count against the window would otherwise pile up between two ticks.
 func (q *Buffer) NeedsSweep() bool {
 	return q.paced.copies > q.sweepAt.copies || q.paced.bytes > q.sweepAt.bytes
 }
 
-// Sweep counts the copies that are no longer paced, and drops those that do not fit or have expired.
+// Sweep turns the copies that are no longer paced into counted copies, and drops the copies that do not fit or have expired.
 func (q *Buffer) Sweep(now time.Time, rules Rules, b *endpoint.Batch) {
 	reclaim := rules.Idle && (q.Memory.UnderPressure() || q.Memory.SlotsExhausted(false))
 	if q.paced.copies == 0 && q.expiring == 0 && !reclaim {
@@ -230,7 +239,8 @@ func (q *Buffer) Sweep(now time.Time, rules Rules, b *endpoint.Batch) {
 				q.unpace(&c, b)
 			}
 		}
-		// Credit bounds a paced copy, so it may wait while the receiver takes earlier ones. A marker must outlast those (G3).
+		// Credit bounds the paced copies, so a paced copy does not expire while the receiver is taking earlier copies. Neither
+		// does a flush marker, which must outlast the earlier copies (G3).
 		waitsItsTurn := moving && (c.Paced || c.Delivery.Marker)
 		mayExpire := (c.Expires || reclaim) && !waitsItsTurn
 		if cause == delivery.NotDropped && mayExpire && now.Sub(c.since) >= q.Window.Timeout {
@@ -246,11 +256,13 @@ func (q *Buffer) Sweep(now time.Time, rules Rules, b *endpoint.Batch) {
 	clear(q.copies[len(remaining):])
 	q.copies = remaining
 	q.head = 0
-	// A sweep visits every copy. Raising the thresholds in proportion keeps its cost per added copy constant.
+	// A sweep visits every copy. Raising the thresholds in proportion to the buffer's size keeps the amortized cost per added
+	// copy constant.
 	q.sweepAt = usage{q.paced.copies + q.Messages()/8 + 16, q.paced.bytes + q.paced.bytes/4 + q.Window.Bytes/8}
 }
 
-// RestartTimeouts keeps the time until now from expiring copies, because the receiver is not at fault.
+// RestartTimeouts restarts the timeout of every copy at now. The owner calls it when the delay so far was not the receiver's
+// fault.
 func (q *Buffer) RestartTimeouts(now time.Time) {
 	q.stalled = time.Time{}
 	for i := q.head; i < len(q.copies); i++ {
@@ -259,17 +271,18 @@ func (q *Buffer) RestartTimeouts(now time.Time) {
 	}
 }
 
-// EndStall records that a copy has passed an empty buffer, whose last copies may have been dropped.
+// EndStall resets StalledSince after a copy was sent without entering the empty buffer. The buffer may still count as stalled if
+// its last copies were dropped.
 func (q *Buffer) EndStall() { q.stalled = time.Time{} }
 
-// Shrink frees the unused slots if they are the majority. The owner calls it periodically, and after its last Remove.
+// Shrink frees the unused slots if they are the majority. The owner calls Shrink periodically, and after the last Remove.
 func (q *Buffer) Shrink() {
 	if 2*q.Len() < cap(q.copies) {
 		q.resize(q.Len())
 	}
 }
 
-// insert takes over the caller's hold on c.
+// insert inserts c at index i of Copies, and takes over the caller's hold on the delivery.
 func (q *Buffer) insert(i int, c Copy) {
 	c.since = time.Now()
 	if q.stalled.IsZero() {
@@ -303,7 +316,7 @@ func (q *Buffer) resize(slots int) {
 	q.head = 0
 }
 
-// count adds c to the totals (1) or removes it (-1).
+// count adds c to the totals if delta is 1, and subtracts c if delta is -1.
 func (q *Buffer) count(c *Copy, delta int) {
 	u := &q.counted
 	if c.Paced {

@@ -10,33 +10,38 @@ import (
 
 // A router's message memory is divided among its users (G15).
 //
-// An [endpoint.Budget] counts the bytes, and bounds them by no longer reading from connections. The types here act before
-// that, so that only the user who causes a shortage is slowed down:
+// An [endpoint.Budget] counts the bytes, and enforces the limit by no longer reading from connections. The types here act before
+// the limit is reached, so that only the user who causes a shortage is slowed down:
+//   - A [MemoryMonitor] derives a pressure level from the total usage. The level applies only to a user who holds more than half
+//     of the memory ([UserMemory]). Without logins all clients are one user, who holds everything.
+//   - Each use of memory whose duration clients control, such as open transactions, has a separate quota. Each user holds a
+//     [Share] of the quota.
 //
-//   - A [MemoryMonitor] derives a pressure level from the total. It applies only to a user who holds more than half of the
-//     memory ([UserMemory]). Without logins all clients are one user, who holds everything.
-//   - Each use of memory whose duration clients decide has a portion of its own, of which each user holds a [Share].
-//
-// Their methods are safe for concurrent use. Checking a share and adding to it are separate steps, so concurrent callers
-// can exceed a portion by one message each.
+// All methods are safe for concurrent use. Checking a Share and adding to it are separate steps, so concurrent callers can exceed
+// a quota by one message each.
 
 // Divisors of the memory budget.
 const (
-	// PostingDivisor gives the part that the messages of all transactions may use. Clients decide how long those stay, so
-	// they must not be able to raise the memory pressure.
+	// PostingDivisor gives the quota for the messages of all open transactions. Clients decide how long a transaction stays open,
+	// so these messages alone must not be able to raise the pressure level.
 	PostingDivisor = 3
-	// slotDivisor gives the part that buffer slots may use. Subscribers share a payload, but each needs a slot for it, so
-	// slots dominate when many subscribers fall behind.
+	// slotDivisor gives the quota for buffer slots. Subscribers share a payload, but each subscriber needs a slot for its Copy,
+	// so slots dominate when many subscribers fall behind.
 	slotDivisor = 4
-	// delayDivisor gives the part that delayed messages may use.
+	// delayDivisor gives the quota for delayed messages.
 	delayDivisor = 8
-	// commitDivisor gives one user's window for commits.
+	// commitDivisor gives the bound on the bytes that one user may be committing at a time.
 	commitDivisor = 32
 )
 
-// MemoryMonitor derives the pressure level from the memory that payloads use. At warn, publishers are notified. At low
-// and full, their credit is reduced. With logins, the level applies only to a user who holds more than half of the
-// memory. Credit cannot be taken back, so it is the budget that bounds the memory: it stops reading from connections.
+// MemoryMonitor derives the pressure level from the memory that payloads use. At warn, publishers are notified. At low and full,
+// their credit is reduced. With logins, the level applies only to a user who holds more than half of the memory.
+//
+// The three levels begin at 5/8, 3/4 and 7/8 of the limit, and each ends an eighth lower. With a limit of 256 MiB, low begins at
+// 192 MiB and ends below 160 MiB.
+//
+// Credit cannot be taken back, so the levels are no hard bound. The budget provides that bound, by no longer reading from
+// connections.
 type MemoryMonitor struct {
 	budget                 *endpoint.Budget
 	warn, low, full        int64
@@ -46,7 +51,8 @@ type MemoryMonitor struct {
 	changed                func()
 }
 
-// NewMemoryMonitor returns the monitor of a budget. Poll calls changed when the level, or a user to whom it applies, has changed.
+// NewMemoryMonitor returns the monitor of a budget. Poll calls changed when the level changes, or when the level begins or ceases
+// to apply to a user.
 func NewMemoryMonitor(b *endpoint.Budget, changed func()) *MemoryMonitor {
 	limit := b.Limit()
 	return &MemoryMonitor{
@@ -57,7 +63,8 @@ func NewMemoryMonitor(b *endpoint.Budget, changed func()) *MemoryMonitor {
 	}
 }
 
-// Of returns the view of the user that budget charges. A caller that adds to its counts must keep the result.
+// Of returns the UserMemory of the user that budget charges. A caller that adds to the counts must keep a reference to the
+// result.
 func (m *MemoryMonitor) Of(budget *endpoint.Budget) *UserMemory {
 	return m.users.Get(budget, func() *UserMemory {
 		user := budget.User()
@@ -76,7 +83,7 @@ func (m *MemoryMonitor) Users() []*UserMemory { return m.users.All() }
 // Level returns the pressure level at the last Poll.
 func (m *MemoryMonitor) Level() store.PressureLevel { return store.PressureLevel(m.level.Load()) }
 
-// Poll recomputes the level, and the users to whom it applies.
+// Poll recomputes the level, and decides to which users the level applies.
 func (m *MemoryMonitor) Poll() {
 	level := m.update(m.budget.Used())
 	for _, user := range m.Users() {

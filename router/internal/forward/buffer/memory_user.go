@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// UserMemory is one user's view of the message memory. Without logins, all clients have the same one.
+// UserMemory is one user's view of the message memory. Without logins, all clients share one UserMemory.
 type UserMemory struct {
 	*endpoint.Budget
 	monitor      *MemoryMonitor
@@ -16,7 +16,7 @@ type UserMemory struct {
 
 	Posted  Share // the messages of open transactions
 	Delayed Share // delayed messages for non-durable subscribers
-	// AtUplink counts the bytes that a user of an edge has at the interior router. The caller bounds them.
+	// AtUplink counts the bytes that a user of an edge has in flight to the interior router. The caller enforces the bound.
 	AtUplink atomic.Int64
 
 	slots      Share        // the slots of receivers' buffers
@@ -36,7 +36,8 @@ func (u *UserMemory) Level() store.PressureLevel {
 // IsLow reports whether the user's publishers get less credit.
 func (u *UserMemory) IsLow() bool { return u.Level() >= store.PressureLow }
 
-// IsFull reports whether the user's messages that cannot be held back at their connection must be rejected.
+// IsFull reports whether memory is so short that a message of the user must be rejected, unless the message can be held back at
+// the connection.
 func (u *UserMemory) IsFull() bool {
 	return u.Used() >= u.monitor.full && (u.holdsMajority() || u.Exhausted())
 }
@@ -47,8 +48,8 @@ func (u *UserMemory) ChargeSlots(n int64) {
 	u.Charge(n)
 }
 
-// SlotsExhausted reports whether a subscriber may buffer only paced copies. A user's idle subscribers stop at half of the
-// slots, which leaves the rest to active ones.
+// SlotsExhausted reports whether a subscriber may buffer only paced copies, for lack of slots. Idle subscribers stop when their
+// user holds half of the slot quota, which leaves the rest to active subscribers.
 func (u *UserMemory) SlotsExhausted(active bool) bool {
 	if !active && u.slots.held.Load() >= u.slots.of.limit/2 {
 		return true
@@ -56,7 +57,7 @@ func (u *UserMemory) SlotsExhausted(active bool) bool {
 	return !u.slots.Fits(1)
 }
 
-// ReserveCommit takes n bytes of the user's window for commits, and reports whether there was room.
+// ReserveCommit reserves n bytes of the user's window for commits in progress, and reports whether there was room.
 func (u *UserMemory) ReserveCommit(n int64) bool {
 	for {
 		others := u.committing.Load()
@@ -73,20 +74,20 @@ func (u *UserMemory) ReserveCommit(n int64) bool {
 // ReleaseCommit undoes ReserveCommit.
 func (u *UserMemory) ReleaseCommit(n int64) { u.committing.Add(-n) }
 
-// quota bounds one use of the message memory whose duration clients decide.
+// quota bounds one use of the message memory whose duration clients control, over all users.
 type quota struct {
 	limit int64
 	used  atomic.Int64
 }
 
-// Share is what one user holds of a portion.
+// Share is the part of a quota that one user holds.
 type Share struct {
 	of   *quota
 	user string
 	held atomic.Int64
 }
 
-// Add counts n bytes, which may be negative.
+// Add adds n bytes to the share. n may be negative.
 func (s *Share) Add(n int64) {
 	s.held.Add(n)
 	s.of.used.Add(n)
@@ -95,7 +96,8 @@ func (s *Share) Add(n int64) {
 // Held returns the bytes that the user holds.
 func (s *Share) Held() int64 { return s.held.Load() }
 
-// Fits reports whether the user may take n more bytes.
+// Fits reports whether the user may take n more bytes. A user who would hold more than half of the quota may not take the last
+// tenth.
 func (s *Share) Fits(n int64) bool {
 	claim := account.Claim{
 		User: s.user, Amount: uint64(n), Held: uint64(s.held.Load()), Total: uint64(s.of.used.Load()), Bound: uint64(s.of.limit),

@@ -8,13 +8,15 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 )
 
-// Unsettled is a copy that a client has, and may give back. The owner must pass it to Return or Forget.
+// Unsettled is a copy that was sent to a client, which may still give the copy back. The owner must eventually call Return or
+// Forget.
 type Unsettled struct {
 	Copy
-	retained bool // false if there was no room for the bytes
+	retained bool // false if the payload was not kept, so the copy cannot be sent again
 }
 
-// Retain keeps the bytes of a copy that has been sent unsettled, up to Window.Bytes for all such copies. The caller holds a reference.
+// Retain keeps the payload of a copy that has been sent unsettled, so that the copy can be redelivered. It keeps up to
+// Window.Bytes for all such copies. The caller holds a reference to the delivery.
 func (q *Buffer) Retain(c Copy) Unsettled {
 	c.Paced = false
 	hasRoom := q.unsettled < q.Window.Bytes && !q.Memory.UnderPressure()
@@ -28,7 +30,7 @@ func (q *Buffer) Retain(c Copy) Unsettled {
 	return u
 }
 
-// Settle applies a client's outcome, and reports whether that asks for the message to be delivered again (3.4.4, 3.4.5).
+// Settle applies a client's outcome, and reports whether the outcome asks for redelivery (AMQP 3.4.4, 3.4.5).
 func (u *Unsettled) Settle(outcome amqp.DeliveryState) (givenBack bool) {
 	modified, isModified := outcome.(amqp.Modified)
 	if _, isReleased := outcome.(amqp.Released); !isReleased && (!isModified || modified.UndeliverableHere) {
@@ -43,7 +45,8 @@ func (u *Unsettled) Settle(outcome amqp.DeliveryState) (givenBack bool) {
 	return true
 }
 
-// Return puts a copy back in its place, or drops it if its bytes are gone. It was admitted before, so the window does not apply.
+// Return reinserts a copy in the order of its Seq, or drops the copy if the payload was not retained. The copy was admitted
+// before, so the window does not apply.
 func (q *Buffer) Return(u Unsettled, b *endpoint.Batch) {
 	if !u.retained {
 		q.Dropped(u.Delivery, 1, delivery.DropWindow, b)
@@ -53,7 +56,7 @@ func (q *Buffer) Return(u Unsettled, b *endpoint.Batch) {
 	q.insert(q.Search(u.Seq), u.Copy)
 }
 
-// MoveToEnd gives a copy the place behind all others, to which Return then puts it.
+// MoveToEnd gives a copy the next Seq, so that Return puts the copy behind all others.
 func (q *Buffer) MoveToEnd(u *Unsettled) {
 	q.lastSeq++
 	u.Seq = q.lastSeq

@@ -8,12 +8,16 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// Deliveries that their sender settles before they have an outcome (2.6.12).
+// A sender abandons a delivery by settling it before the delivery has an outcome (2.6.12).
 //
-// The router settles the copies that consumers hold, which notifies them, and returns the sender's credit. Senders do
-// this for two reasons. A sender that timed out has canceled the message, so it is also discarded wherever it still
-// waits. A sender that settles right after sending wants no outcome, so its message continues like a presettled one. A
-// message counts as canceled if the sender states an outcome other than accepted, or if it is more than a second old.
+// The router then returns the sender's credit, and notifies consumers by settling their copies. There are two cases:
+//   - A sender that timed out has canceled the message, so the message is also discarded if it still waits for admission or for a
+//     consumer. A stored message, and a copy that was accepted on enqueue, are not affected.
+//   - A sender that settles right after sending wants no outcome, so the message continues as if it were presettled.
+//
+// A message counts as canceled if the sender states an outcome other than accepted, or if the message is older than 1 to 1.5
+// seconds. For example, settling without an outcome after 10 ms lets the message continue, but doing so after 5 s cancels the
+// message.
 
 // Abandonment says whether and why the sender has settled a delivery.
 type Abandonment = uint32
@@ -41,14 +45,16 @@ type sentCopy struct {
 	ref  endpoint.SendRef
 }
 
-// sentCopies lists the copies that this router settles if the message is taken elsewhere, or if the sender settles it.
+// sentCopies lists the copies that this router must settle if a subscriber elsewhere takes the message, or if the sender abandons
+// the delivery.
 type sentCopies struct {
 	list  []sentCopy
 	first [1]sentCopy // backs list, so that a single copy needs no allocation
 }
 
-// Track records an unsettled copy that this router may have to settle before its receiver does. If that is due already, Track
-// settles the copy and returns false. mayReturn is set for an anycast copy at another router.
+// Track records an unsettled copy that this router may have to settle before the receiver does. If the message is already taken
+// or abandoned, Track settles the copy at once and returns false. mayReturn marks an anycast copy that another router may send
+// back, and that must stay unsettled even if d is abandoned.
 func (d *Delivery) Track(to Receiver, link *endpoint.Sender, ref endpoint.SendRef, mayReturn bool, b *endpoint.Batch) (unsettled bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -58,7 +64,7 @@ func (d *Delivery) Track(to Receiver, link *endpoint.Sender, ref endpoint.SendRe
 	case takenElsewhere, abandoned && !mayReturn:
 		return !link.Forget(ref, nil, b)
 	case !d.OnEnqueue && d.source.settled:
-		return true // neither can happen
+		return true // A presettled end-to-end message can be neither taken elsewhere nor abandoned, so the copy need not be recorded.
 	case d.copies.list == nil:
 		d.copies.list = d.copies.first[:0]
 	}
@@ -66,7 +72,7 @@ func (d *Delivery) Track(to Receiver, link *endpoint.Sender, ref endpoint.SendRe
 	return true
 }
 
-// Abandon records that the sender has settled d, which returns its credit, and settles the copies. The caller holds no lock.
+// Abandon records that the sender has settled d, returns the sender's credit, and settles the copies. The caller holds no lock.
 func (d *Delivery) Abandon(how Abandonment, b *endpoint.Batch) {
 	d.mu.Lock()
 	d.outcome.abandoned.Store(how)
@@ -96,10 +102,10 @@ func (d *Delivery) RevokeIfAbandoned(b *endpoint.Batch) {
 	case how == Canceled:
 		state = amqp.Released{}
 	case balancer != nil && balancer.IsTentative(d):
-		return // the other router may still send the copy back, so it stays unsettled until it is placed
+		return // The other router may still send the copy back, so the copy stays unsettled until Balancer.Placed.
 	}
 	for _, c := range copies {
-		// If the receiver's outcome came first, that finishes the copy.
+		// Forget fails if the receiver's outcome came first. That outcome then finishes the copy.
 		if c.link.Forget(c.ref, state, b) {
 			c.to.Revoked(b)
 			d.FinishCopy(c.to, amqp.Released{}, b)
@@ -107,14 +113,14 @@ func (d *Delivery) RevokeIfAbandoned(b *endpoint.Batch) {
 	}
 }
 
-// Index holds the deliveries of an incoming link that its sender may still settle. A delivery leaves it with its last result.
-// The zero value is empty. Its lock is taken after Delivery.mu.
+// Index holds the deliveries of an incoming link that the sender may still settle. A delivery is removed when its origin gets the
+// final result. The zero value is empty. Index.mu is taken after Delivery.mu.
 type Index struct {
 	mu  sync.Mutex
 	all map[endpoint.DeliveryRef]*Delivery
 }
 
-// Add adds d, unless it is settled or has had its last result.
+// Add adds d, unless d is settled or has already reported its final result.
 func (x *Index) Add(d *Delivery) {
 	if d.source.settled {
 		return
@@ -142,13 +148,13 @@ func (x *Index) remove(ref endpoint.DeliveryRef) {
 	}
 }
 
-// Find returns a delivery, or nil.
+// Find returns the delivery with the given ref, or nil. The result is pinned permanently (reuse.go).
 func (x *Index) Find(ref endpoint.DeliveryRef) *Delivery {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	d := x.all[ref]
 	if d != nil {
-		d.Pin() // another goroutine may finish it while the caller uses it
+		d.Pin() // another goroutine may finish d while the caller uses d
 	}
 	return d
 }

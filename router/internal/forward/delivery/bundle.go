@@ -8,29 +8,30 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Runs.
+// Bundles.
 //
-// A presettled message needs no outcome, so it need not have a delivery, a lock, a label and a transfer of its own at each hop.
-// A run is one Delivery for several such messages (Envelope.Run). It begins at the publisher's link, after each message has been
-// checked. It crosses routers as one copy, and ends at a subscriber, which sends its messages one by one.
+// A presettled message needs no outcome, so it does not need a separate Delivery, lock, label and transfer at each hop. A bundle
+// is a single Delivery for several such messages (Envelope.BundleLen). The publisher's link checks each message and builds the
+// bundle, routers forward the bundle as one copy, and a subscriber sends the messages individually. A bundle has at most 64
+// messages, so a burst of 200 small messages can cross a hop in 4 transfers.
 //
-// A run holds the credit of all its messages, and is taken when one subscriber has taken them all. Everything that counts copies
-// counts its messages.
+// A bundle holds the credit of all its messages, and counts as taken when a single subscriber has taken every message. Any count
+// of copies includes each message of a bundle.
 //
-// Whatever treats messages individually gets them from Split, and does not know of runs: selectors, patterns, subscribers that
-// settle, edges, older routers, and the checks of a router that is not trusted.
+// Code that treats messages individually is unaware of bundles, and gets the messages from Split. That applies to selectors,
+// patterns, subscribers that settle, edges, older routers, and the checks on copies from an untrusted router.
 
 // Messages returns the number of messages that a delivery stands for.
 func (e *Envelope) Messages() int { return max(int(e.BundleLen), 1) }
 
-// IsBundle reports whether the content is a run, and not one message.
+// IsBundle reports whether the content is a bundle rather than a single message.
 func (e *Envelope) IsBundle() bool { return e.BundleLen > 0 }
 
-// Split calls distribute with a new delivery for each message of a run, in order. distribute must end the distributor's part of that.
-// The caller holds a reference to the run, and a part of it.
+// Split calls distribute with a new delivery for each message of the bundle d, in order. distribute must end the distributor's
+// part of the new delivery. The caller holds a reference to d and a part of d.
 //
-// Together the messages are one more part of the run, much like a copy at another router. They are paced while the run is, and the
-// run is taken if all of them are.
+// Together the messages are one more part of the bundle, much like a copy at another router. The messages are paced while the
+// bundle is paced, and the bundle counts as taken if every message is taken.
 func (d *Delivery) Split(b *endpoint.Batch, distribute func(*Delivery)) {
 	s := &split{bundle: d, open: d.Messages(), allTaken: true}
 	d.Pin()
@@ -57,12 +58,12 @@ func (d *Delivery) Split(b *endpoint.Batch, distribute func(*Delivery)) {
 	}
 }
 
-// split is the origin of the messages of a run.
+// split is the Origin of the messages of a bundle. It merges their results into one result for the bundle.
 type split struct {
 	bundle *Delivery
 
 	mu       sync.Mutex
-	open     int // messages without their last result
+	open     int // messages without a final result
 	best     Kind
 	allTaken bool
 }
@@ -73,7 +74,7 @@ func (s *split) newMessage(message []byte) *Delivery {
 	m.Envelope = s.bundle.Envelope
 	m.BundleLen = 0
 	m.Content = s.bundle.Content.CopyPart(message)
-	// Like a router, the split gets the last result of a paced message only when the pacing ends.
+	// With fromRouter set, the split gets the final result of a paced message only when pacing ends.
 	m.source = source{origin: s, settled: !isPaced, fromRouter: true}
 	m.refs.count = 1
 	m.outcome.pending = 1
@@ -107,13 +108,14 @@ func (s *split) Settle(result Result, b *endpoint.Batch) {
 	s.bundle.Unpin()
 }
 
-// pacedMessages holds those messages of one split that wait for active receivers. They stay pinned.
+// pacedMessages holds the messages of one split that wait for active receivers. These messages stay pinned.
 type pacedMessages struct {
 	list []*Delivery
-	next *pacedMessages // of another split of the same run
+	next *pacedMessages // from another split of the same bundle
 }
 
-// paceWith has the pacing of messages end with that of their run. Only the run's credit bounds them.
+// paceWith makes the pacing of messages end together with the pacing of the bundle d, because only the bundle's credit bounds the
+// messages.
 func (d *Delivery) paceWith(messages *pacedMessages, b *endpoint.Batch) {
 	d.mu.Lock()
 	isPaced := d.IsPaced()
@@ -127,7 +129,7 @@ func (d *Delivery) paceWith(messages *pacedMessages, b *endpoint.Batch) {
 	}
 }
 
-// markTaken ends the pacing of the messages. The caller must not hold the lock of their run.
+// markTaken ends the pacing of the messages. The caller must not hold the bundle's lock.
 func (p *pacedMessages) markTaken(b *endpoint.Batch) {
 	for ; p != nil; p = p.next {
 		for _, m := range p.list {

@@ -8,23 +8,24 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// The requests of a client connection that have no reply yet are counted, so that a drain can wait for them.
-// Outcomes do not show that, because a server may acknowledge a request before it runs it.
+// A call is a request and its reply. The router counts the unanswered requests of each client connection, so that a drain can
+// wait for the replies. Outcomes are not enough, because a server may acknowledge a request before executing it.
 //
-// Replies are not matched with their requests, which would take memory for each call. A count that is too high delays a
-// drain until its deadline. One that is too low closes the connection early, and the client sends its reply elsewhere.
+// Replies are not matched to requests, because that would take memory for each call, so the count is approximate. If the count is
+// too high, the drain lasts until its deadline. If the count is too low, the connection closes early, and the client sends the
+// reply elsewhere.
 
-// CallPart is the part that a message plays in a request and its reply.
+// CallPart says whether a message is a request, a reply or neither.
 type CallPart uint8
 
-// The parts of a call.
+// The values of CallPart.
 const (
 	NoCall      CallPart = iota
-	CallRequest          // it has a reply-to
-	CallReply            // it has a correlation-id, but no reply-to
+	CallRequest          // has a reply-to
+	CallReply            // has a correlation-id, but no reply-to
 )
 
-// CallPartOfPayload classifies an encoded message, of which it needs only the sections before the body.
+// CallPartOfPayload classifies an encoded message. Only the sections before the body are needed.
 func CallPartOfPayload(payload []byte) CallPart {
 	var s amqp.Sections
 	if _, err := s.ScanHead(payload); err != nil {
@@ -49,14 +50,14 @@ func CallPartOf(s *amqp.Sections) CallPart {
 
 // CallCounter counts the open calls of one client connection, in both directions. The zero value is ready to use.
 //
-// The methods are safe for concurrent use. Those that count do nothing on a nil *CallCounter.
+// The methods are safe for concurrent use. Received, Published and Failed do nothing on a nil *CallCounter.
 type CallCounter struct {
 	incoming openCalls // requests that the client has received
 	outgoing openCalls // requests that the client has sent
 	refused  atomic.Bool
 }
 
-// Received counts a message that the client has been sent.
+// Received counts a message that was sent to the client.
 func (c *CallCounter) Received(part CallPart) {
 	switch {
 	case c == nil:
@@ -85,13 +86,13 @@ func (c *CallCounter) Failed(part CallPart) {
 	}
 }
 
-// OwesReplies reports whether the client has not answered all requests that it has received.
+// OwesReplies reports whether the client has received requests and not yet answered them.
 func (c *CallCounter) OwesReplies() bool { return c.incoming.any() }
 
 // AwaitsReplies reports whether the client has sent requests that are not answered.
 func (c *CallCounter) AwaitsReplies() bool { return c.outgoing.any() }
 
-// Refuse stops or resumes giving the client jobs from balanced and closest addresses. Replies are not jobs.
+// Refuse stops or resumes giving the client jobs, which are the messages of balanced and closest addresses other than replies.
 func (c *CallCounter) Refuse(refused bool) { c.refused.Store(refused) }
 
 // Refuses reports whether the client must not get a message of a balanced or closest address.
@@ -99,33 +100,37 @@ func (c *CallCounter) Refuses(part CallPart) bool {
 	if c == nil || !c.refused.Load() {
 		return false
 	}
-	// A job may have a correlation-id too, for tracing. It is no reply if the client has never sent a request.
+	// A job may have a correlation-id too, for tracing. The message cannot be a reply if the client has never sent a request.
 	mayBeReply := part == CallReply && c.outgoing.wasUsed()
 	return !mayBeReply
 }
 
-// RefusesAll is like Refuses for any message. A client that has ever sent a request may need its credit for replies.
+// RefusesAll reports whether Refuses is true for every message. That is not the case for a client that has ever sent a request,
+// which may need its credit for replies.
 func (c *CallCounter) RefusesAll() bool { return c != nil && c.refused.Load() && !c.outgoing.wasUsed() }
 
 const (
-	// callPeriod is how long an unanswered request is counted as open at least. It is in doubt after twice that.
+	// callPeriod is the minimum time for which an unanswered request counts as open. After two periods the request is in doubt.
 	callPeriod = time.Minute
 	// minReplyWait is the shortest silence after which the requests in doubt count as lost.
 	minReplyWait = time.Second
 )
 
-// openCalls counts the unanswered requests in one direction, by period. With a single count, one lost reply would make a busy
+// openCalls counts the unanswered requests in one direction, by period. With a single counter, one lost reply would make a busy
 // connection look unfinished forever.
 //
-// A count that outlasts a whole period is in doubt. Its replies may be lost, or the client may always have that many calls
-// in progress. In the second case replies keep coming, so the count matters only until they stop.
+// Requests that outlast a whole period are in doubt: either the replies are lost, or the client always has that many calls in
+// progress. In the second case replies keep arriving, so requests in doubt count as open only until the traffic stops.
+//
+// For example, a request from the first minute that is never answered is in doubt from the end of the second minute. If
+// longestWait is then 3 s, that request counts as lost after twice that time, 6 s, without a request or a reply.
 type openCalls struct {
 	mu                         sync.Mutex
 	current, previous, inDoubt int
-	began                      time.Time // the current period; zero before the first request
+	began                      time.Time // start of the current period; zero before the first request
 
-	lastMessage time.Time     // of the last request or reply
-	longestWait time.Duration // the longest silence before a reply; it halves with each period
+	lastMessage time.Time     // time of the last request or reply
+	longestWait time.Duration // the longest silence before a reply; halved each period
 }
 
 // rotateLocked begins a new period if the current one is over.
@@ -155,7 +160,7 @@ func (o *openCalls) begin() {
 	o.lastMessage = time.Now()
 }
 
-// end counts a reply for the newest request, so that the old ones which have no reply come into doubt.
+// end attributes a reply to the newest request, so that old unanswered requests eventually count as in doubt.
 func (o *openCalls) end() {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -167,7 +172,7 @@ func (o *openCalls) end() {
 	case o.inDoubt > 0:
 		o.inDoubt--
 	default:
-		return // it only looks like a reply
+		return // no request is open, so the message only looks like a reply
 	}
 	now := time.Now()
 	o.longestWait = max(o.longestWait, now.Sub(o.lastMessage))

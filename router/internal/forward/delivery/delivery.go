@@ -1,5 +1,6 @@
-// Package delivery tracks one message on its way through a router: who still needs its bytes, what its outcome is, and whether it
-// holds its publisher's credit. It does not decide where the message goes. It also counts the requests that await a reply (calls.go).
+// Package delivery tracks one message as it passes through a router: who still needs the bytes, what the outcome is, and whether
+// the message holds its publisher's credit. Other packages decide where the message goes. This package also counts the requests
+// that await a reply (calls.go).
 //
 // No method blocks, other than on a mutex. A *endpoint.Batch may always be nil.
 package delivery
@@ -16,21 +17,21 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Delivery is one message, or a run of them, between its origin and any number of receivers.
+// Delivery is one message, or a bundle of messages, between an Origin and any number of receivers. Each receiver gets a copy.
 //
-// Its distributor is the goroutine that makes the copies. That is the one that has read the message, unless the message had to
-// wait for admission, a commit or its delay.
+// The distributor is the goroutine that makes the copies. Normally that is the goroutine that read the message, unless the
+// message had to wait for admission, a commit or a delivery delay.
 //
-// A delivery counts its unfinished parts, and its references to the content. The content is freed first, so a subscriber that
-// never settles keeps only this struct in memory.
+// A Delivery keeps two counts. A part is unfinished work that can affect the outcome (see the type outcome), and a reference
+// keeps Content in memory. Content is freed first, so a subscriber that never settles keeps only this struct in memory.
 type Delivery struct {
-	// The distributor writes these before it makes the first copy. The copies then read them without a lock.
+	// The distributor writes these fields before making the first copy. Afterward they are read without a lock.
 	Envelope
 	Content  content.Message // valid only while holding a reference
 	stream   *stream         // nil if the message is whole
 	balancer Balancer        // set for an anycast message
 
-	// One lock guards these, because a single step can end pacing, decide the outcome and drop the source.
+	// A single lock guards these fields, because one step can end pacing, decide the outcome and clear the source.
 	mu      sync.Mutex
 	source  source
 	refs    references
@@ -40,8 +41,8 @@ type Delivery struct {
 
 	pins atomic.Int32 // see reuse.go
 
-	// These belong to the balancer, and are guarded by its lock.
-	Tentative bool   // the copy is at another router, which may send it back
+	// These fields belong to the balancer, and are guarded by the balancer's lock.
+	Tentative bool   // the copy is at another router, which may send the copy back
 	Seq       uint64 // the order of arrival
 }
 
@@ -53,15 +54,15 @@ type Envelope struct {
 	Publisher uint32 // see wire.Label.Publisher
 	Priority  endpoint.Priority
 	CallPart  CallPart
-	BundleLen uint8 // the number of messages in a run (bundle.go); 0 for a single message
+	BundleLen uint8 // the number of messages in a bundle (bundle.go); 0 for a single message
 
-	Presettled bool // the publisher sent it settled, whatever the last hop did
-	OnEnqueue  bool // it is accepted when a copy is enqueued, and receivers' outcomes do not count (pacing.go)
+	Presettled bool // sent settled by the publisher, regardless of the last hop
+	OnEnqueue  bool // accepted once a copy is enqueued; receivers' outcomes do not count (pacing.go)
 	ToQueue    bool // the address is a queue, so only wildcard subscribers get copies
-	Marker     bool // it is a flush marker, not a message; see NewMarker
+	Marker     bool // a flush marker, not a message; see NewMarker
 }
 
-// UserID tells the publishers' users apart. It is a hash, so that copies between routers do not reveal user names.
+// UserID identifies a publisher's user. It is a hash, so that copies between routers do not reveal user names.
 type UserID uint64
 
 // NoUser is the UserID of a publisher without a login.
@@ -79,54 +80,57 @@ func IDOf(user string) UserID {
 
 // Origin is the sender of a delivery.
 type Origin interface {
-	// Settle reports a result: any number with Result.Interim, and exactly one without. The caller may hold the lock of a receiver.
+	// Settle reports a result. Any number of results with Result.Interim are followed by exactly one final result. The caller may
+	// hold the lock of a receiver.
 	Settle(Result, *endpoint.Batch)
 }
 
-// Payer is an Origin that pays for its message while that waits for the consumers of an anycast address.
+// Payer is an Origin that is charged for memory while its message waits for the consumers of an anycast address.
 type Payer interface {
-	// CheckBacklog returns the rejection of a message for which there is no memory, or nil.
+	// CheckBacklog returns a rejection if there is no memory for the message to wait, and otherwise nil.
 	CheckBacklog() *amqp.Error
-	// EnterBacklog charges the message. The caller must keep a reference until it has called leave.
+	// EnterBacklog charges for the message's memory. The caller must keep a reference until after calling leave.
 	EnterBacklog() (leave func())
 }
 
 // Receiver is a client or another router to which copies are sent.
 type Receiver interface {
-	// TrySend sends a copy of d if the link can take it now, and never buffers it. The caller must have added a part for the copy.
+	// TrySend sends a copy of d if the link is ready, and never buffers the copy. The caller must have added a part for the copy.
 	// unsettled reports that an outcome will follow.
 	TrySend(d *Delivery, b *endpoint.Batch) (sent, unsettled bool)
-	// Revoked reports that an unsettled copy gets no outcome, because its publisher has settled it. The caller holds no lock.
+	// Revoked reports that an unsettled copy gets no outcome, because the publisher has settled the message. The caller holds no
+	// lock.
 	Revoked(*endpoint.Batch)
 }
 
-// Balancer has chosen the one receiver of an anycast message, and follows its copy. Callers hold no lock.
+// Balancer chooses the single receiver of an anycast message, and tracks the copy. Callers hold no lock.
 type Balancer interface {
-	// IsTentative reports whether d is at another router that may send it back.
+	// IsTentative reports whether d is at another router that may send d back.
 	IsTentative(d *Delivery) bool
 	// Placed reports that a consumer at another router has d.
 	Placed(router Receiver, d *Delivery, b *endpoint.Batch)
-	// TakeBack requeues d, which no consumer at another router took. It returns false if the copy must end instead.
+	// TakeBack requeues d after no consumer at another router took the copy. It returns false if the copy must be finished
+	// instead.
 	TakeBack(router Receiver, d *Delivery) bool
 	// Finished reports that the copy of d has its outcome.
 	Finished(to Receiver, d *Delivery, b *endpoint.Batch)
 }
 
-// source is how the sender of a delivery is answered. A receiver decides how long a delivery exists, so everything that would keep
-// the sender's connection in memory is cleared with the last result (G15).
+// source holds what is needed to answer the sender of a delivery. A receiver decides how long a delivery exists, so the fields
+// that would keep the sender's connection in memory are cleared with the final result (G15).
 type source struct {
 	origin Origin               // nil if nothing is left to report
 	ref    endpoint.DeliveryRef // invalid if settled
-	index  *Index               // set while the delivery is in it
+	index  *Index               // set while the delivery is in the Index
 	shared bool                 // see Result.OriginShared
 
-	// These do not change after the first copy, and need no lock.
+	// These fields do not change after the first copy, and need no lock.
 	settled    bool // the sender waits for no outcome
 	fromRouter bool
 }
 
-// New returns the delivery of a message that a client or an edge has published. It has one part and one reference, which the caller
-// ends with Distributed or Refuse.
+// New returns the delivery of a message that a client or an edge has published. The delivery starts with one part and one
+// reference, both of which the caller ends with Distributed or Refuse.
 func New(from Origin, in *endpoint.Delivery) *Delivery {
 	d := deliveryPool.Get().(*Delivery)
 	d.source = source{origin: from, ref: in.Ref, settled: in.Settled}
@@ -147,7 +151,8 @@ func NewFromRouter(from Origin, in *endpoint.Delivery) *Delivery {
 	return d
 }
 
-// NewLocal is like New for a message that has no link. It takes over message. from is nil if no one waits for the outcome.
+// NewLocal is like New for a message that has no link. It takes ownership of message. from is nil if nobody waits for the
+// outcome.
 func NewLocal(from Origin, envelope Envelope, message content.Message) *Delivery {
 	return &Delivery{
 		Envelope: envelope, Content: message,
@@ -157,7 +162,8 @@ func NewLocal(from Origin, envelope Envelope, message content.Message) *Delivery
 	}
 }
 
-// NewMarker returns a flush marker: a copy without an address, which its destination settles after everything before it.
+// NewMarker returns a flush marker, which is a copy without an address. The destination settles the marker after all earlier
+// copies, so the marker's result shows that a path has drained.
 func NewMarker(from Origin, priority endpoint.Priority) *Delivery {
 	empty := amqp.Message{Data: [][]byte{nil}}
 	message := content.New(endpoint.NewMessage(empty.Append(nil), nil), wire.FormatAMQP)
@@ -174,7 +180,7 @@ func (d *Delivery) Scan(s *amqp.Sections) error {
 	if err := d.Content.StripAnnotations(s); err != nil {
 		return err
 	}
-	d.CallPart = part // only now, because a malformed request is not counted as a call
+	d.CallPart = part // set last, because a malformed request must not count as a call
 	return nil
 }
 
@@ -183,7 +189,7 @@ func ErrMalformed(err error) *amqp.Error {
 	return amqp.Errorf(amqp.ErrCondDecodeError, "malformed message: %v", err)
 }
 
-// Origin returns the sender, or nil if it has had its last result.
+// Origin returns the sender, or nil if the final result has been reported.
 func (d *Delivery) Origin() Origin {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -194,21 +200,21 @@ func (d *Delivery) Origin() Origin {
 // IsSettled reports whether the sender waits for no outcome.
 func (d *Delivery) IsSettled() bool { return d.source.settled }
 
-// Presettle records that the sender has been answered in advance. Only the goroutine that has read the message may call it, before
-// it passes the message on. The origin still gets its result.
+// Presettle records that the sender has been answered in advance. Only the goroutine that read the message may call Presettle,
+// before passing the message on. The Origin still gets a result.
 func (d *Delivery) Presettle() {
 	d.source.settled = true
 	d.source.ref = endpoint.DeliveryRef{}
 }
 
-// Assign makes x responsible for the single copy of d, and adds a part for it.
+// Assign makes x responsible for the single copy of d, and adds a part for that copy.
 func (d *Delivery) Assign(x Balancer) {
-	d.Pin() // the balancer may keep it
+	d.Pin() // the balancer may keep d
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.balancer = x
 	d.outcome.pending++
-	// An anycast message gets its consumer's outcome, so it is neither accepted on enqueue nor paced.
+	// An anycast message gets the consumer's outcome, so the message is neither accepted on enqueue nor paced.
 	d.OnEnqueue = false
 	d.pacing.on.Store(false)
 	d.pacing.pacer = nil

@@ -20,12 +20,12 @@ const (
 	DropMemory Cause = "memory"  // the router has no memory for buffering
 	DropNoPath Cause = "no-path" // there is no path to the receiver's router
 	DropGrant  Cause = "grant"   // the next router is not granted the address
-	DropLate   Cause = "late"    // later copies have overtaken it on a new path
+	DropLate   Cause = "late"    // later copies arrived first, over a new path
 	DropShare  Cause = "share"   // the address has used up its share of an anonymous link's window
-	DropWork   Cause = "work"    // the subscribers and selectors of one user need more time than its worker has
+	DropWork   Cause = "work"    // one user's subscribers and selectors overload that user's worker
 
-	DropSlowPublisher Cause = "slow-publisher" // a stream arrived so slowly that it held up other users
-	DropFailures      Cause = "failures"       // a subscriber has failed it too often, or a temporary queue's consumer has refused it
+	DropSlowPublisher Cause = "slow-publisher" // a stream arrived slowly enough to block other users
+	DropFailures      Cause = "failures"       // failed too often at a subscriber, or refused by a temporary queue's consumer
 )
 
 // Metrics counts the copies of one router.
@@ -51,12 +51,13 @@ func NewMetrics(r prometheus.Registerer) *Metrics {
 	return m
 }
 
-// Dropped counts copies.
+// Dropped counts copies that were dropped for a cause.
 func (m *Metrics) Dropped(cause Cause, copies int) {
 	m.dropped.WithLabelValues(string(cause)).Add(float64(copies))
 }
 
-// DropUnsendable counts copies of d that cannot be sent. They count as released, so the message is not treated as having no receivers.
+// DropUnsendable counts copies of d that cannot be sent. The copies count as released, so that the message is not treated as
+// having no receivers.
 func (m *Metrics) DropUnsendable(d *Delivery, cause Cause, copies int, b *endpoint.Batch) {
 	if copies == 0 {
 		return

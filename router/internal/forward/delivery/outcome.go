@@ -9,19 +9,19 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// Kind summarizes the outcomes of a message's copies. A higher value overrides a lower one.
+// Kind summarizes the outcomes of a message's copies. A higher value overrides a lower value.
 type Kind uint8
 
-// The kinds of results. The last two are no outcomes, and only an Origin sees them.
+// The kinds of results. Aborted and Unknown are not AMQP outcomes, and are reported only to an Origin.
 const (
 	NoReceiver Kind = iota // the address has no receivers
 	Released               // no receiver took the message
-	Modified               // a receiver may have seen it
+	Modified               // a receiver may have seen the message
 	Rejected
 	Accepted
 
-	Aborted // the sender has aborted the message while it was arriving
-	Unknown // the store cannot tell whether it has the message, and the sender waits for an outcome
+	Aborted // the sender aborted the transfer
+	Unknown // the message may or may not be stored, and the sender waits for an outcome
 )
 
 // KindOf classifies an outcome, and returns the error of a rejection.
@@ -40,18 +40,18 @@ func KindOf(state amqp.DeliveryState) (Kind, *amqp.Error) {
 // Result is what an Origin learns about its message.
 type Result struct {
 	Ref   endpoint.DeliveryRef // the zero value if the sender waits for no outcome
-	Err   *amqp.Error          // with Rejected
+	Err   *amqp.Error          // set if Kind is Rejected
 	exact amqp.DeliveryState   // the outcome of an anycast message's consumer, or nil
 	Kind  Kind
 
 	// Interim means that the message has made progress, and that another result follows. Only another router, or the origin of a
-	// marker, gets such results.
+	// flush marker, gets interim results.
 	Interim    bool
-	Decided    bool // this router or the store has decided the outcome, and not a receiver
+	Decided    bool // this router or the store decided the outcome, not a receiver
 	Unselected bool // the selector of a subscriber or of a stored subscription did not match
-	Buffered   bool // the message is accepted, but no subscriber has taken it
+	Buffered   bool // accepted, but not taken by any subscriber
 
-	// OriginShared means that Delivery.Origin has been called, so the origin may have other users.
+	// OriginShared means that Delivery.Origin has been called, so other code may still refer to the Origin.
 	OriginShared bool
 }
 
@@ -70,28 +70,29 @@ func (r *Result) State() amqp.DeliveryState {
 	return amqp.Released{}
 }
 
-// outcome collects the results of a delivery's parts, and makes them one outcome. The parts are the distributor, the store, an
-// arriving stream, and each copy whose receiver's answer counts.
+// outcome merges the results of a delivery's parts into a single outcome. The parts are the distributor, the store, an arriving
+// stream, and each copy whose receiver's answer counts.
 //
-// The outcome of a stored message is the store's result. Any other message is accepted as soon as one copy is: when the copy is
-// enqueued (Envelope.OnEnqueue), or else when its receiver accepts it. If no copy is accepted, the highest Kind counts.
+// The outcome of a stored message is the store's result. Any other message is accepted as soon as one copy is accepted. With
+// Envelope.OnEnqueue that happens when the copy is enqueued, and otherwise (end to end) when the receiver accepts the copy. If no
+// copy is accepted, the highest Kind wins: two released copies and one rejected copy make the outcome rejected.
 type outcome struct {
 	pending int // unfinished parts
 
-	err   *amqp.Error        // belongs to best
+	err   *amqp.Error        // the error that came with best
 	exact amqp.DeliveryState // see Result
 	best  Kind
 
 	storing    bool // the store's result is outstanding
 	routed     bool // the distributor has created all copies
 	decided    bool // the outcome is final, whatever the copies report
-	reported   bool // the origin has had a result
+	reported   bool // the origin has received a result
 	unselected bool // see Result
 
 	abandoned atomic.Uint32 // an Abandonment; may be read without the lock
 }
 
-// merge adds the result of one part. Among results of the same kind, the first one counts.
+// merge adds the result of one part. Among results of the same kind, the first wins.
 func (o *outcome) merge(kind Kind, err *amqp.Error) {
 	isOpen := !o.decided || kind == Aborted
 	if kind > o.best && isOpen {
@@ -129,7 +130,7 @@ func (d *Delivery) FinishCopy(from Receiver, state amqp.DeliveryState, b *endpoi
 	}
 }
 
-// Record adds the outcome of a copy that needs no part, because it is known at once.
+// Record merges the outcome of a copy that needs no part, because the outcome is known at once.
 func (d *Delivery) Record(kind Kind, b *endpoint.Batch) {
 	d.mu.Lock()
 	d.outcome.merge(kind, nil)
@@ -151,11 +152,11 @@ func (d *Delivery) Distributed(b *endpoint.Batch) {
 	d.finishAndUnlock(b)
 }
 
-// Refuse is like Distributed for a message that gets no copies, and decides its outcome.
+// Refuse is like Distributed for a message that gets no copies. kind and err become the final outcome.
 func (d *Delivery) Refuse(kind Kind, err *amqp.Error, b *endpoint.Batch) {
 	d.mu.Lock()
 	d.releaseLocked()
-	// Another router gets the outcome of a refused stream at once. A client must first send the rest (stream.go).
+	// Another router gets the outcome of a refused stream at once. A client must first send the rest of the message (stream.go).
 	if d.source.fromRouter && d.endStreamLocked() {
 		d.outcome.pending--
 	}
@@ -192,13 +193,14 @@ func (d *Delivery) FinishStore(result store.Result) {
 		// The store has kept nothing, so the direct copies decide the outcome.
 		o.unselected = true
 	case store.Forwarded:
-		// This router is an edge. The interior router's outcome competes with those of the local copies.
+		// This router is an edge, so the interior router's outcome is merged with the outcomes of the local copies.
 		if result.Exclusive {
 			o.exact = result.State
 		}
 		o.merge(KindOf(result.State))
 	case store.Unknown:
-		// Any outcome might be wrong. If the sender has settled, the delivery ends normally and returns its credit.
+		// Any outcome might be wrong. If the sender has already settled, no outcome is needed, so the delivery ends normally and
+		// returns the credit.
 		if !d.source.settled && o.abandoned.Load() == NotAbandoned {
 			o.merge(Unknown, nil)
 		}
@@ -207,7 +209,7 @@ func (d *Delivery) FinishStore(result store.Result) {
 	d.finishAndUnlock(nil)
 }
 
-// ReportProgress gives the origin an interim result, unless it has had its last one.
+// ReportProgress gives the origin an interim result, unless the final result has been reported.
 func (d *Delivery) ReportProgress(b *endpoint.Batch) {
 	d.mu.Lock()
 	from := d.source
@@ -222,7 +224,7 @@ func (d *Delivery) finishAndUnlock(b *endpoint.Batch) {
 	d.advanceAndUnlock(b)
 }
 
-// advanceAndUnlock ends pacing and reports to the origin, if either is due.
+// advanceAndUnlock ends pacing if that is due, reports a result to the origin if that is due, and unlocks d.mu.
 func (d *Delivery) advanceAndUnlock(b *endpoint.Batch) {
 	o := &d.outcome
 	pacingEnded := d.pacing.advance(o, b)
@@ -261,14 +263,14 @@ func (d *Delivery) isOutcomeReadyLocked() bool {
 		// No outcome will be sent, so there is nothing to wait for.
 		return true
 	case d.stream != nil && d.stream.arriving:
-		// A client may miss an outcome that comes before it has sent the last byte (stream.go).
+		// A client may miss an outcome that arrives before the client has sent the last byte (stream.go).
 		return false
 	case abandoned == Canceled:
-		// The sender wants no result. It only needs its credit back.
+		// The sender wants no result, and only needs the credit back.
 		return true
 	case o.storing || d.pacing.deferred:
-		// The store's result can override those of the copies (G1). A deferred outcome holds back a publisher that has
-		// too many paced bytes (see Pacer).
+		// The store's result can override the results of the copies (G1). A deferred outcome throttles a publisher that has too
+		// many paced bytes (see Pacer).
 		return false
 	case o.pending == 0 || o.decided:
 		// No remaining part can change the outcome.
@@ -277,7 +279,7 @@ func (d *Delivery) isOutcomeReadyLocked() bool {
 		// No outcome overrides accepted, and an end-to-end message is not paced.
 		return true
 	}
-	// The outcome returns the publisher's credit, so it waits until pacing has withheld its share.
+	// The outcome returns the publisher's credit, so wait until all copies are made and pacing can withhold that credit.
 	needsNoMoreResults := o.best == Accepted || d.source.settled || abandoned == SettledEarly
 	return o.routed && needsNoMoreResults
 }
@@ -287,19 +289,19 @@ func (d *Delivery) resultLocked() Result {
 	r := Result{Ref: d.source.ref, Kind: o.best, Err: o.err, exact: o.exact, Decided: o.decided, Unselected: o.unselected}
 	r.OriginShared = d.source.shared
 	if copiesInFlight := o.routed && !o.decided && o.pending > 0; copiesInFlight && r.Kind == NoReceiver {
-		// The sender does not wait for their results. The message has receivers, and must not count as unrouted.
+		// The sender does not wait for the results of these copies. The message has receivers, so it must not count as unrouted.
 		r.Kind = Accepted
 	}
 	if r.Kind == Accepted {
-		// Another router's copy stays unsettled while it is paced, which keeps the publisher's credit.
+		// A paced copy from another router stays unsettled, so that the publisher's router keeps withholding the credit.
 		r.Interim = d.source.fromRouter && d.pacing.on.Load()
 		r.Buffered = d.OnEnqueue && !d.Taken()
 	}
 	return r
 }
 
-// maxReasonBytes bounds the description of a subscriber's rejection, which is held until the other copies have
-// finished.
+// maxReasonBytes bounds the description in a subscriber's rejection, because the rejection stays in memory until the other copies
+// have finished.
 const maxReasonBytes = 1024
 
 func truncateReason(err *amqp.Error) *amqp.Error {
@@ -307,7 +309,7 @@ func truncateReason(err *amqp.Error) *amqp.Error {
 		return err
 	}
 	short := &amqp.Error{Condition: err.Condition, Description: amqp.ShortenText(err.Description, maxReasonBytes)}
-	// A bridge tells from the reason that another router has rejected the copy, and not its subscriber.
+	// Keep the reason, which tells a bridge that a router rejected the copy, rather than the subscriber.
 	if reason, ok := err.Info["reason"].(string); ok && len(reason) <= maxReasonBytes {
 		short.Info = map[amqp.Symbol]any{"reason": strings.Clone(reason)}
 	}

@@ -9,54 +9,58 @@ import (
 
 // Topic outcomes and publisher pacing.
 //
-// A topic message is accepted on enqueue: once a subscriber's queue has it, at any router. Subscribers' outcomes never
-// reach the publisher. The publisher's credit is therefore tracked separately from the outcome. A message keeps one unit
-// of credit ("is paced") until one of two things happens:
+// A topic message is accepted on enqueue, that is, as soon as a copy is in a subscriber's queue at any router. Subscribers'
+// outcomes never reach the publisher, so outcomes cannot slow down a fast publisher. Credit is therefore tracked separately from
+// the outcome. A message "is paced", which means that it holds one unit of the publisher's credit, until one of two things
+// happens:
+//   - A subscriber takes the message. The first subscriber is enough, so credit follows the fastest subscriber.
+//   - No active subscriber waits for the message any more. A subscriber is active for about a second after taking or settling a
+//     message.
 //
-//   - A subscriber takes it. The first one decides, so credit follows the fastest subscriber.
-//   - No active subscriber waits for it any more. A subscriber is active for a second after it took or settled a message.
+// A stored message is never paced. A subscriber whose pattern begins with a wildcard is exempt from pacing: no message waits for
+// that subscriber, and none counts as taken by that subscriber, because slower subscribers would then lose messages.
 //
-// A stored message is never paced. A subscriber whose pattern begins with a wildcard, an observer, has no part in pacing:
-// no message waits for it, and none counts as taken because of it, which would make slower subscribers lose messages.
+// A paced copy does not count against the subscriber's buffer, because the publishers' credit already bounds such copies. So the
+// fastest subscriber loses nothing, however many publishers there are. When pacing ends, each copy that still waits moves into
+// its subscriber's buffer, or is dropped if that buffer is full (package buffer).
 //
-// A paced copy does not count against its subscriber's buffer, because the publishers' credit bounds such copies. That
-// is why the fastest subscriber loses nothing, however many publishers there are. When pacing ends, the copies that still
-// wait move into their subscribers' buffers, or are dropped if those are full (package buffer).
+// For example, if subscriber A takes 5,000 messages per second and B takes 4,000, the publisher is slowed to 5,000. B's buffer of
+// 1,000 messages (the default) fills in a second, and from then on B loses 1,000 messages per second.
 //
-// Between nodes a paced copy travels unsettled:
+// Between routers a paced copy travels unsettled:
 //
 //	receiver: received          the copy is queued here; the publisher can be answered
-//	receiver: accepted          a subscriber took it
-//	receiver: StateBuffered     it is queued, and no active subscriber waits for it
-//	sender:   settles the copy  a subscriber elsewhere took it
+//	receiver: accepted          a subscriber took the copy
+//	receiver: StateBuffered     the copy is queued, and no active subscriber waits for it
+//	sender:   settles the copy  a subscriber elsewhere took the message
 //
-// An edge's publisher link is paced by the interior router like any other. The edge marks the messages that its own
-// subscribers have taken (wire.PublishTag.Taken), and the interior router settles with accepted or wire.StateBuffered.
+// The interior router paces an edge's publisher link like any other link. The edge marks the messages that its own subscribers
+// have taken (wire.PublishTag.Taken), and the interior router settles with accepted or wire.StateBuffered.
 //
-// The obvious alternative, to return credit while a buffer has room, keeps the fastest subscriber's buffer full. A second
-// subscriber that is only slightly behind would then lose messages at once.
+// The obvious alternative is to return credit while a buffer has room. That would keep the fastest subscriber's buffer full, so a
+// second subscriber that is only slightly behind would lose messages at once.
 
 // pacing is the flow control state of one delivery. on and taken may be read without Delivery.mu.
 type pacing struct {
 	on    atomic.Bool // the message holds its publisher's credit
-	taken atomic.Bool // a subscriber has taken it
+	taken atomic.Bool // a subscriber has taken the message
 
 	trackedUnsettledCopies atomic.Int32 // see TryTrackUnsettledCopy
 
 	charged  bool  // pacer counts the message
-	withheld bool  // its outcome has not returned its credit
-	deferred bool  // the publisher is answered when pacing ends
+	withheld bool  // the credit was withheld when the outcome was sent
+	deferred bool  // the outcome is delayed until pacing ends
 	credit   uint8 // one unit for each message
 
 	waiters   int    // copies that wait for active receivers
-	pacer     *Pacer // of the publisher; nil for a copy from another router, and once pacing has ended
+	pacer     *Pacer // the publisher's; nil for a copy from another router, and once pacing has ended
 	size      int64
 	throttled *endpoint.Session // see Throttle
-	split     *pacedMessages    // for a run
+	split     *pacedMessages    // the paced messages that were split from a bundle
 }
 
-// Pace starts pacing. The distributor calls it before it makes copies. p is nil for a copy from another router. A stream has its
-// own flow control.
+// Pace starts pacing. The distributor calls Pace before making copies. p is nil for a copy from another router. A stream is not
+// paced, because streams have their own flow control.
 func (d *Delivery) Pace(p *Pacer) {
 	if d.OnEnqueue && d.stream == nil && !d.Taken() {
 		d.mu.Lock()
@@ -68,7 +72,7 @@ func (d *Delivery) Pace(p *Pacer) {
 	}
 }
 
-// SkipPacing records that the store or a subscriber elsewhere has taken the message. It must precede Pace.
+// SkipPacing records that the store or a subscriber elsewhere has taken the message. It must be called before Pace.
 func (d *Delivery) SkipPacing() { d.pacing.taken.Store(true) }
 
 // IsPaced reports whether the message holds its publisher's credit.
@@ -95,14 +99,15 @@ func (d *Delivery) RemoveWaiter(b *endpoint.Batch) {
 	d.advanceAndUnlock(b)
 }
 
-// TryTrackUnsettledCopy reports whether one more unsettled copy may keep d in memory, to call MarkTaken at its outcome. Without a bound, a
-// large audience would be charged many times for the same Delivery.
+// TryTrackUnsettledCopy reports whether one more unsettled copy may keep d in memory, so that the copy's outcome can call
+// MarkTaken. Each tracked copy is charged for the whole Delivery, so without a bound a large audience would be charged many times
+// for the same memory.
 func (d *Delivery) TryTrackUnsettledCopy() bool {
 	const maxTrackedUnsettledCopies = 8
 	return d.IsPaced() && d.pacing.trackedUnsettledCopies.Add(1) <= maxTrackedUnsettledCopies
 }
 
-// MarkTaken ends pacing because a subscriber has taken the message, which also accepts it.
+// MarkTaken ends pacing because a subscriber has taken the message. A paced message then also counts as accepted.
 func (d *Delivery) MarkTaken(b *endpoint.Batch) {
 	if d.IsPaced() {
 		d.mu.Lock()
@@ -124,7 +129,7 @@ func (d *Delivery) takeLocked(taker Receiver, b *endpoint.Batch) {
 		return
 	}
 	d.pacing.taken.Store(true)
-	// Settling the copies at other routers ends their pacing there. Such a copy gets no outcome, so its part ends here.
+	// Settle the copies at other routers, so that pacing ends there too. A settled copy gets no outcome, so its part ends here.
 	for _, c := range d.copies.list {
 		if c.to != taker && c.link.Forget(c.ref, nil, b) {
 			d.outcome.pending--
@@ -133,8 +138,8 @@ func (d *Delivery) takeLocked(taker Receiver, b *endpoint.Batch) {
 	d.copies = sentCopies{}
 }
 
-// advance charges the publisher once all copies are made, and ends pacing when it is due. It reports whether pacing has
-// just ended.
+// advance charges the Pacer once all copies are made, and ends pacing when the message is taken or can no longer be taken. It
+// reports whether this call ended pacing.
 func (p *pacing) advance(o *outcome, b *endpoint.Batch) (ended bool) {
 	if !p.on.Load() {
 		return false
@@ -145,8 +150,8 @@ func (p *pacing) advance(o *outcome, b *endpoint.Batch) (ended bool) {
 		parts--
 	}
 	if mayBeTaken := p.waiters > 0 || parts > 0; mayBeTaken && !p.taken.Load() {
-		// Pacing continues. The charge waits until all copies are made, because a message that is taken by then
-		// needs none. A copy from another router has no pacer: its publisher's router withholds the credit.
+		// Pacing continues. The Pacer is charged only once all copies are made, because a message that is taken by then needs no
+		// charge. A copy from another router has no Pacer, because the publisher's router withholds the credit.
 		if o.routed && !p.charged && p.pacer != nil {
 			p.charged = true
 			p.deferred = p.pacer.charge(int(p.credit), p.size)
@@ -167,8 +172,8 @@ func (p *pacing) advance(o *outcome, b *endpoint.Batch) (ended bool) {
 	return true
 }
 
-// withholdCredit cancels the credit that the outcome of a paced message returns. Until its outcome a message holds its credit
-// anyway, so withholding it any earlier would halve the publisher's window.
+// withholdCredit cancels the credit that the outcome of a paced message would return. A message holds a credit until the outcome
+// anyway, so withholding any earlier would halve the publisher's window.
 func (p *pacing) withholdCredit() {
 	if p.charged && !p.withheld {
 		p.withheld = true
@@ -176,9 +181,10 @@ func (p *pacing) withholdCredit() {
 	}
 }
 
-// Throttle closes the window of the session on which a whole message above StreamBuffer has arrived, for as long as only credit
-// bounds such messages. Credit counts messages, so one publisher could otherwise fill the memory. The goroutine that has read the
-// message calls it, before it passes the message on.
+// Throttle closes the window of the session on which d arrived, if d is a whole message larger than StreamBuffer. Credit counts
+// messages, not bytes, so one publisher could otherwise fill the memory. The window reopens when the content is freed, or when
+// only buffered copies remain, whose bytes a buffer or the Pacer bounds. The goroutine that read the message calls Throttle
+// before passing the message on.
 func (d *Delivery) Throttle(session *endpoint.Session) {
 	if d.stream == nil && d.Content.Size() > StreamBuffer {
 		d.pacing.throttled = session
@@ -190,7 +196,7 @@ func (d *Delivery) updateThrottleLocked() {
 	if d.pacing.throttled == nil {
 		return
 	}
-	// A copy that is accepted on enqueue is bounded by its buffer or by the pacer.
+	// A copy that is accepted on enqueue is bounded by a buffer or by the Pacer, so the window can reopen.
 	onlyBuffered := d.outcome.routed && d.OnEnqueue && !d.outcome.storing
 	if !d.pacing.deferred && (d.refs.count == 0 || onlyBuffered) {
 		d.pacing.throttled.Throttle(false)
@@ -200,13 +206,16 @@ func (d *Delivery) updateThrottleLocked() {
 
 // Pacer counts a publisher's paced messages. The exported fields must not change.
 //
-// Credit counts messages and cannot be taken back, so two more steps bound the bytes. Beyond Limit, messages are
-// answered only when their pacing ends, which stops a publisher that waits for outcomes. Beyond four times the limit the
-// session window stays closed, which stops the others.
+// Credit counts messages and cannot be revoked, so two further steps bound the bytes:
+//  1. Above Limit, outcomes are delayed until pacing ends, which stops a publisher that waits for outcomes.
+//  2. Above four times Limit, the session window closes, which stops any other publisher.
+//
+// With a Limit of 16 MiB and paced messages of 1 MiB, the 17th message has its outcome delayed, and the 65th closes the window.
+// The window reopens at 48 MiB.
 type Pacer struct {
 	Link        *endpoint.Receiver
 	Limit       int64 // in bytes
-	MayThrottle bool  // false for an edge, whose session also carries all its other traffic
+	MayThrottle bool  // false for an edge, whose session also carries all other traffic
 
 	mu        sync.Mutex
 	messages  int
@@ -214,7 +223,7 @@ type Pacer struct {
 	throttled bool
 }
 
-// charge counts messages of a total size, and reports whether the byte limit is exceeded.
+// charge counts messages with a total of size bytes, and reports whether Limit is exceeded.
 func (p *Pacer) charge(messages int, size int64) (exceeded bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -233,7 +242,7 @@ func (p *Pacer) refund(messages int, size int64) {
 	defer p.mu.Unlock()
 	p.messages -= messages
 	p.bytes -= size
-	// The threshold is below that of charge, so the session window does not open and close with each message.
+	// The threshold is lower than in charge, so that the session window does not open and close with each message.
 	if p.throttled && p.bytes <= 3*p.Limit {
 		p.throttled = false
 		p.Link.Session().Throttle(false)

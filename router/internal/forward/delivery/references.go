@@ -10,11 +10,12 @@ import (
 const (
 	// BufferedOverhead applies to a message that waits in a buffer.
 	BufferedOverhead = int64(unsafe.Sizeof(Delivery{}) + unsafe.Sizeof(endpoint.Message{}))
-	// StoringOverhead applies to one that waits for the store. The link, the publisher and the store's client each track it.
+	// StoringOverhead applies to a message that waits for the store. The link, the publisher and the store's client each keep
+	// state for such a message.
 	StoringOverhead = BufferedOverhead + 640
 )
 
-// references counts the users of a delivery's content, and charges for the delivery while it has any.
+// references counts the references to a delivery's content. The overheads stay charged until the count reaches zero.
 type references struct {
 	count    int
 	buffered *endpoint.Budget // charged with BufferedOverhead; nil if no copy has been buffered
@@ -36,7 +37,7 @@ func (d *Delivery) RetainBuffered(budget *endpoint.Budget) {
 	}
 }
 
-// ChargeStoring charges StoringOverhead to budget, unless it has done so before. The caller must hold a reference.
+// ChargeStoring charges StoringOverhead to budget, at most once for each delivery. The caller must hold a reference.
 func (d *Delivery) ChargeStoring(budget *endpoint.Budget) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -46,7 +47,7 @@ func (d *Delivery) ChargeStoring(budget *endpoint.Budget) {
 	}
 }
 
-// Release drops a reference. The last one frees the content, and ends the charges.
+// Release drops a reference. Dropping the last reference frees the content, and releases the charged overheads.
 func (d *Delivery) Release() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -62,7 +63,7 @@ func (d *Delivery) releaseLocked() {
 	d.refs.buffered.Release(BufferedOverhead)
 	d.refs.storing.Release(StoringOverhead)
 	d.Content.Clear().Release()
-	d.Address = "" // the string is not charged, so it must not outlive the content
+	d.Address = "" // the string is not charged, so must not outlive the content
 	if d.stream != nil {
 		d.stream.release()
 	}

@@ -2,23 +2,25 @@ package delivery
 
 import "github.com/posthouse/posthouse/router/endpoint"
 
-// A message that is too large to hold is forwarded while it arrives. Its Delivery has the first part, by which it is routed, and a
-// stream that each copy reads independently. A client gets the outcome only after the last byte, even if the message was rejected
-// at its start: go-amqp does not look for an outcome before it has sent everything, and would wait forever. If the publisher
-// aborts the message, it gets no outcome and the copies are aborted too.
+// A message that is too large to hold in memory (by default, over 16 MiB) is forwarded as a stream while it arrives. The Delivery
+// holds the first bytes, which decide the routing, and each copy reads the rest of the stream independently.
+//
+// A client gets the outcome only after the last byte, even if the message was rejected at the start, because go-amqp does not
+// look for an outcome before it has sent everything, and would wait forever. If the publisher aborts the message, there is no
+// outcome, and the copies are aborted too.
 
 // MaxInline is the size in bytes of the largest message that the store gets in one piece.
 const MaxInline = 1 << 20
 
-// StreamBuffer is how many bytes of a message may wait before its sender's session window closes.
+// StreamBuffer is how many bytes of a message may be buffered before the sender's session window closes.
 const StreamBuffer = 4 << 20
 
-// stream is the additional state of a delivery that is forwarded while it arrives. Delivery.mu guards changes.
+// stream is the additional state of a delivery that is forwarded as a stream. Delivery.mu guards changes.
 type stream struct {
-	in       *endpoint.Stream // refers to the sender's link, so it is cleared with the last reference
+	in       *endpoint.Stream // cleared with the last reference, to free the sender's link
 	retained *endpoint.Tap    // keeps the bytes for copies that wait; may be nil
 	released func()           // see OnStreamRelease
-	arriving bool             // not yet complete, aborted, or refused to another router
+	arriving bool             // false once complete, aborted, or (from another router) refused
 }
 
 // startStream adds the arriving stream as a part of d.
@@ -39,7 +41,7 @@ func (s *stream) release() {
 	*s = stream{arriving: s.arriving}
 }
 
-// IsStream reports whether the message is forwarded while it arrives.
+// IsStream reports whether the message is forwarded while still arriving, rather than held whole.
 func (d *Delivery) IsStream() bool { return d.stream != nil }
 
 // IsLarge reports whether the message is a stream or exceeds MaxInline. The caller must hold a reference.
@@ -48,10 +50,10 @@ func (d *Delivery) IsLarge() bool { return d.stream != nil || d.Content.Size() >
 // Stream returns the bytes of a message for which IsStream is true. The caller must hold a reference.
 func (d *Delivery) Stream() *endpoint.Stream { return d.stream.in }
 
-// OnStreamRelease sets a function that is called, under the delivery's lock, when d no longer refers to its stream.
+// OnStreamRelease sets a function that is called, with d.mu held, when d no longer refers to the stream.
 func (d *Delivery) OnStreamRelease(f func()) { d.stream.released = f }
 
-// endStreamLocked stops waiting for the stream. It returns false if the delivery was not waiting for one.
+// endStreamLocked stops waiting for the stream. It returns false if no stream was arriving.
 func (d *Delivery) endStreamLocked() bool {
 	if d.stream == nil || !d.stream.arriving {
 		return false
@@ -60,7 +62,7 @@ func (d *Delivery) endStreamLocked() bool {
 	return true
 }
 
-// StreamEnded handles the end of a stream that belongs to a delivery, and ignores any other. complete is false if the sender has
+// StreamEnded handles the end of st, and does nothing unless st belongs to a Delivery. complete is false if the sender has
 // aborted the message.
 func StreamEnded(st *endpoint.Stream, complete bool, b *endpoint.Batch) {
 	d, ok := st.Data().(*Delivery)

@@ -9,25 +9,26 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// Writer puts copies on one link, and follows the streams among them until they are written. Its owner's lock guards it.
+// Writer sends copies on one link, and tracks streamed copies until they are completely written. The owner's lock guards the
+// Writer.
 type Writer struct {
 	Link    *endpoint.Sender
 	Metrics *Metrics
-	// Messages counts those that Send has put on the link.
+	// Messages counts the messages that Send has put on the link.
 	Messages uint64
 
 	streams []StreamCopy
 	frames  uint64    // Link.FramesWritten at the last check
 	since   time.Time // when frames last changed, or there was nothing to write
-	stalled bool      // a stream has timed out since then
+	stalled bool      // a stream has timed out, and frames has not changed since
 }
 
-// StreamCopy is a copy of a stream that a link has taken.
+// StreamCopy is a copy of a stream that is queued on a link.
 type StreamCopy struct {
 	In           *endpoint.Stream
 	Tap          *endpoint.Tap
 	User         UserID
-	BlocksOthers bool // the link has taken a later message of another user
+	BlocksOthers bool // another user's message is queued behind this copy
 	ref          endpoint.SendRef
 }
 
@@ -37,9 +38,9 @@ type SendStatus uint8
 // The values of SendStatus.
 const (
 	Sent      SendStatus = iota
-	Blocked              // the link has no credit, or it is gone
+	Blocked              // the link has no credit, or is gone
 	Withdrawn            // the publisher has canceled or aborted the message
-	TooLarge             // the message exceeds the receiver's max-message-size, which does not change
+	TooLarge             // the message exceeds the receiver's max-message-size, so a retry is useless
 )
 
 // ErrTooLarge is the rejection of a copy with the status TooLarge.
@@ -49,8 +50,8 @@ var ErrTooLarge = &amqp.Error{
 	Info:        map[amqp.Symbol]any{"reason": "size"},
 }
 
-// Send sends a copy of d. The caller holds a reference, and has filled in out except for its Message and Tap. If d is the cookie,
-// Send pins it, and the caller unpins it after the final outcome.
+// Send sends a copy of d. The caller holds a reference, and has filled in out except for out.Message and out.Tap. If out.Cookie
+// is d, Send pins d, and the caller must unpin d after the final outcome.
 func (w *Writer) Send(d *Delivery, out *endpoint.Outgoing, b *endpoint.Batch) (endpoint.SendRef, SendStatus) {
 	// A copy that is accepted on enqueue is independent of the sender.
 	if !d.OnEnqueue && d.outcome.abandoned.Load() == Canceled {
@@ -107,7 +108,7 @@ func (w *Writer) Streams() []StreamCopy {
 	return w.streams
 }
 
-// Progressed reports whether the link has written anything since the last call.
+// Progressed reports whether the link has written any frame since the last call.
 func (w *Writer) Progressed(now time.Time) bool {
 	frames := w.Link.FramesWritten()
 	if frames == w.frames {
@@ -119,18 +120,20 @@ func (w *Writer) Progressed(now time.Time) bool {
 	return true
 }
 
-// IsStalled reports whether the receiver has taken nothing since a stream timed out. Another would hold up its publisher too.
+// IsStalled reports whether the receiver has read nothing since a stream timed out. A further stream would only block its
+// publisher too.
 func (w *Writer) IsStalled() bool { return w.stalled && w.Link.FramesWritten() == w.frames }
 
-// Abort ends a stream, and returns false if that is too late. An unsettled one gets an outcome with endpoint.Outcome.Aborted.
+// Abort aborts a streamed copy, and returns false if it is too late for that. An unsettled copy gets an outcome with
+// endpoint.Outcome.Aborted.
 func (w *Writer) Abort(c StreamCopy) bool { return w.Link.Abort(c.ref) }
 
-// AbortStalled aborts the streams of a receiver that has taken nothing for timeout, because they hold up their publishers. It
-// returns their number. The owner calls it periodically, after Progressed.
+// AbortStalled aborts the streams of a receiver that has read nothing for timeout, because such streams block their publishers.
+// It returns the number of aborted streams. The owner calls AbortStalled periodically, after Progressed.
 func (w *Writer) AbortStalled(now time.Time, timeout time.Duration) (aborted int) {
 	lags := func(c StreamCopy) bool { return c.Tap.Lag() > 0 }
 	if !slices.ContainsFunc(w.Streams(), lags) {
-		// The receiver has all that has arrived, so this time does not count against it.
+		// The receiver has every byte that has arrived, so this time does not count toward the timeout.
 		w.since = now
 	}
 	if now.Sub(w.since) < timeout {
@@ -139,7 +142,7 @@ func (w *Writer) AbortStalled(now time.Time, timeout time.Duration) (aborted int
 	w.stalled = true
 	for _, c := range w.streams {
 		if !lags(c) {
-			w.stalled = false // not the receiver's fault: this copy is waiting for its publisher, and blocks the others
+			w.stalled = false // The receiver is not at fault: this copy waits for its publisher, and blocks the other copies.
 		} else if w.Abort(c) {
 			aborted++
 		}

@@ -7,7 +7,7 @@ import (
 	"testing/synctest"
 )
 
-// Equal ends the test unless got is want.
+// Equal fails and ends the test unless got equals want.
 func Equal[T comparable](t *testing.T, what string, got, want T) {
 	t.Helper()
 	if got != want {
@@ -29,7 +29,7 @@ func must(t *testing.T, err error) {
 	}
 }
 
-// events passes what has happened on any goroutine to the test.
+// events collects events from any goroutine, for the test to read.
 type events[T any] struct {
 	mu  sync.Mutex
 	all []T
@@ -41,7 +41,7 @@ func (e *events[T]) add(event T) {
 	e.all = append(e.all, event)
 }
 
-// take waits until nothing more happens, and returns the events since the last call.
+// take waits until all goroutines are idle, and returns the events since the last call.
 func (e *events[T]) take() []T {
 	synctest.Wait()
 	e.mu.Lock()

@@ -13,13 +13,13 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Encode returns a message with a body of size bytes. Selectors see its name as the property "name".
+// Encode returns a message with a body of size bytes. Selectors see name as the application property "name".
 func Encode(name string, size int) []byte {
 	m := amqp.Message{ApplicationProperties: amqp.Map{{Key: "name", Value: name}}, Data: [][]byte{make([]byte, size)}}
 	return m.Append(nil)
 }
 
-// Numbers returns the names of the messages from first to last.
+// Numbers returns the numbers from first to last, inclusive, as message names.
 func Numbers(first, last int) (names []string) {
 	for i := first; i <= last; i++ {
 		names = append(names, strconv.Itoa(i))
@@ -27,7 +27,7 @@ func Numbers(first, last int) (names []string) {
 	return names
 }
 
-// Message is a delivery that is its own origin.
+// Message is a delivery that acts as its own delivery.Origin, and records the results.
 type Message struct {
 	*delivery.Delivery
 
@@ -35,7 +35,7 @@ type Message struct {
 	results events[delivery.Kind]
 }
 
-// NewMessage returns an end-to-end message to the address "news". The caller is its distributor.
+// NewMessage returns an end-to-end message to the address "news". The caller is the distributor.
 func (r *Router) NewMessage(name string, size int) *Message {
 	m := &Message{t: r.t}
 	payload := endpoint.NewMessage(Encode(name, size), r.Budget)
@@ -45,7 +45,7 @@ func (r *Router) NewMessage(name string, size int) *Message {
 	return m
 }
 
-// NewBundle is like NewMessage for a run of small, presettled messages.
+// NewBundle is like NewMessage for a bundle of small, presettled messages.
 func (r *Router) NewBundle(names ...string) *Message {
 	payload := endpoint.NewGrowingMessage(r.Budget)
 	for _, name := range names {
@@ -59,7 +59,7 @@ func (r *Router) NewBundle(names ...string) *Message {
 	return m
 }
 
-// Paced makes m a topic's message that holds credit, and returns it.
+// Paced turns m into a paced topic message, which holds credit, and returns m.
 func (m *Message) Paced() *Message {
 	m.OnEnqueue = true
 	m.Pace(nil)
@@ -75,7 +75,7 @@ func (m *Message) WantResults(want ...delivery.Kind) {
 	equalLists(m.t, "the origin got the results", m.results.take(), want)
 }
 
-// Distribute gives m to the receivers of an address, and returns it.
+// Distribute gives m to the receivers of an address, and returns m.
 func (r *Router) Distribute(address string, m *Message) *Message {
 	a := r.Table.Acquire(address)
 	defer r.Table.Release(a)

@@ -9,7 +9,7 @@ import (
 	"github.com/posthouse/posthouse/storage/protocol"
 )
 
-// Neighbor is another router. Its lanes have no credit until it grants some.
+// Neighbor simulates another router. The lanes have no credit until the test calls Grant or Open.
 type Neighbor struct {
 	*Peer
 	Link *neighbor.Link // the router's end
@@ -52,7 +52,7 @@ func (n *Neighbor) Open() *Neighbor {
 	return n
 }
 
-// Offer distributes m to this neighbor only, and returns it.
+// Offer distributes m to this neighbor only, and returns m.
 func (n *Neighbor) Offer(m *Message) *Message {
 	n.Link.Offer(m.Delivery, wire.NoPath, nil)
 	m.Distributed(nil)
@@ -70,7 +70,7 @@ type neighborHandler struct {
 
 func (h *neighborHandler) Begun(s *endpoint.Session) {
 	if h.link != nil {
-		return // the session is a lane's
+		return // the session belongs to a lane
 	}
 	var err error
 	if h.link, err = h.router.Neighbors.Open(s, h.node, h.version); err != nil {

@@ -16,7 +16,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Peer is the far end of a connection to the router. It settles nothing by itself.
+// Peer is the far end of a connection to the router. It never settles a delivery automatically.
 type Peer struct {
 	t       *testing.T
 	conn    *endpoint.Conn
@@ -24,7 +24,7 @@ type Peer struct {
 
 	arrivals events[Arrival]
 	outcomes events[string]
-	links    sync.Map // those that the router has attached, by name
+	links    sync.Map // the links that the router has attached, by name
 	detached atomic.Bool
 }
 

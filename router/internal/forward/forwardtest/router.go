@@ -1,7 +1,8 @@
-// Package forwardtest runs one forwarder for the tests of its packages, with clients and neighbors on in-memory connections.
+// Package forwardtest runs one forwarder for the tests of package forward and its subpackages, with clients and neighbors on
+// in-memory connections.
 //
-// It must be used in a synctest bubble. Each action returns when all its effects have happened, and timeouts apply only in
-// [Router.Tick]. A test fails if any memory is still charged after its connections have closed.
+// The package must be used in a synctest bubble. Each action returns once all effects have happened, and timeouts apply only in
+// [Router.Tick]. A test fails if any memory is still charged after the connections have closed.
 package forwardtest
 
 import (
@@ -27,7 +28,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/mesh"
 )
 
-// The configuration. The window applies to subscribers and to neighbors.
+// The configuration of the test router. WindowCopies and TimeoutTicks apply to both subscribers and neighbors.
 const (
 	LinkCredit   = 40
 	WindowCopies = 10
@@ -70,7 +71,7 @@ func New(t *testing.T) *Router {
 	return r
 }
 
-// Tick lets the time of n ticks pass.
+// Tick advances the time by n ticks, and applies the timeouts after each.
 func (r *Router) Tick(n int) {
 	for range n {
 		time.Sleep(forward.TickInterval)
@@ -96,7 +97,7 @@ func (r *Router) WantDropped(cause delivery.Cause, want int) {
 	Equal(r.t, "copies dropped for the cause "+string(cause), got, want)
 }
 
-// SetTopology applies a topology, whose connections are given as in "a-b".
+// SetTopology applies a topology. The connection "a-b" joins the routers a and b.
 func (r *Router) SetTopology(connections ...string) {
 	r.PrepareTopology(connections...)
 	r.Table.Reroute()

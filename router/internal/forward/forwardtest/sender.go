@@ -19,9 +19,9 @@ type Sender struct {
 
 // SenderOptions describes a sender.
 type SenderOptions struct {
-	Permissions *auth.Permissions // nil for all
+	Permissions *auth.Permissions // nil allows everything
 	SettleMode  amqp.ReceiverSettleMode
-	Properties  map[amqp.Symbol]any // of the link
+	Properties  map[amqp.Symbol]any // the link properties
 }
 
 // NewSender attaches a sender. The link is anonymous if address is empty.
@@ -48,7 +48,7 @@ func (s *Sender) Send(names ...string) {
 	}
 }
 
-// Transfer sends any message. The link must have credit.
+// Transfer sends an arbitrary message. The link must have credit.
 func (s *Sender) Transfer(out *endpoint.Outgoing) endpoint.SendRef {
 	s.t.Helper()
 	ref, err := s.Link.Send(out, nil)
@@ -63,7 +63,7 @@ func (s *Sender) WantOutcomes(want ...string) {
 	equalLists(s.t, "the sender got the outcomes", s.outcomes.take(), want)
 }
 
-// WantCredit checks the link's credit, including what the router has yet to announce.
+// WantCredit checks the link's credit, including credit that the router has not announced yet.
 func (s *Sender) WantCredit(want uint32) {
 	s.t.Helper()
 	synctest.Wait()

@@ -7,9 +7,9 @@ import (
 	"github.com/posthouse/posthouse/router/internal/mesh"
 )
 
-// appendPath appends a subtree in preorder: the router's name, prefixed with a slash if it only forwards the copy, then
-// its children, then a slash. For example, " b c / /d e / / /" goes to b, from there to c, and through d to e. Names
-// contain neither slashes nor spaces.
+// appendPath appends a subtree in preorder: the router's name, the router's children, and a closing slash. The name is prefixed
+// with a slash if the router only forwards the copy. For example, " b c / /d e / / /" goes to b, from there to c, and through d
+// to e. Names contain neither slashes nor spaces.
 func appendPath(text []byte, b *mesh.Branch) []byte {
 	text = append(text, ' ')
 	if !b.Recipient {
@@ -39,7 +39,8 @@ func parsePath(words []string, hops int) (next []mesh.Branch, rest []string) {
 	return next, words[min(1, len(words)):]
 }
 
-// pathEpoch identifies the topology with which an origin routed a copy. Its text form is "origin/incarnation/number".
+// pathEpoch identifies the version of the topology with which the origin router routed a copy. The text form is
+// "origin/incarnation/number".
 type pathEpoch struct {
 	origin, incarnation string
 	number              uint64

@@ -1,11 +1,13 @@
-// Package multicast carries copies of a message to all routers that are interested in its address.
+// Package multicast carries copies of a message to all routers that are interested in the message's address.
 //
-// Multicast is source-routed. The origin computes a tree that reaches those routers, and sends one copy to each neighbor in it,
-// labeled with that neighbor's subtree. The neighbor delivers the copy locally if it is a recipient, and forwards it as the subtree
-// says (transit.go).
+// Multicast is source-routed. The origin, which is the publisher's router, computes a tree that reaches the interested routers.
+// The origin sends one copy to each neighbor in the tree, labeled with that neighbor's subtree. The neighbor delivers the copy
+// locally if it is a recipient, and forwards the copy along the subtree (transit.go). For example, if 10 recipients are all
+// behind one neighbor, the origin sends 1 copy, not 10.
 //
-// Each router appears in exactly one subtree, so it never gets a duplicate, even while routers disagree about the topology (G5). A
-// copy that cannot follow its path is dropped. A transit router never reroutes it, because that could reorder messages (switch.go).
+// Each router appears in exactly one subtree, so no router gets a duplicate, even while routers disagree about the topology (G5).
+// A copy that cannot follow its path is dropped. A transit router never reroutes a copy, because that could reorder messages
+// (switch.go).
 package multicast
 
 import (
@@ -26,7 +28,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Network is the view of the other interior routers. Its methods do not block.
+// Network is this router's view of the other interior routers. The methods do not block.
 type Network interface {
 	// Topology returns the current topology, which is immutable.
 	Topology() *mesh.Table
@@ -39,51 +41,51 @@ type Network interface {
 // Config configures Paths. All fields are required.
 type Config struct {
 	Node string // this router
-	// FlushTimeout is normally the constant of that name.
+	// FlushTimeout is normally the package's constant FlushTimeout.
 	FlushTimeout time.Duration
-	// Window bounds the copies that wait for one path to change. Its Timeout does not apply.
+	// Window bounds the copies that are held during one path switch. Window.Timeout does not apply.
 	Window  buffer.Window
-	Memory  *buffer.UserMemory // without a user
+	Memory  *buffer.UserMemory // not tied to a user
 	Guard   *auth.Guard
 	Metrics *delivery.Metrics
 }
 
-// Paths owns the ways from this router to the other interior routers. Its methods are safe for concurrent use.
+// Paths maintains the paths from this router to the other interior routers. It is safe for concurrent use.
 type Paths struct {
 	cfg     Config
 	network Network
 	cache   atomic.Pointer[cache] // replaced when a path changes
 	markers transitMarkers
 
-	// sending is held for reading while copies are sent, and for writing while paths change. It is taken before mu.
+	// sending is held for reading while copies are sent, and for writing while paths change. Lock sending before mu.
 	sending sync.RWMutex
 
 	mu          sync.Mutex
 	topology    *mesh.Table // as of the last Reroute, so that no copy takes a new path before the old one is flushed
 	links       map[string]*neighbor.Link
-	used        map[string]*[wire.NumClasses]path // by destination
-	incarnation string                            // identifies this run of the router
+	used        map[string]*[wire.NumClasses]path // the paths in use, by destination
+	incarnation string                            // identifies this start of the router
 	epoch       uint64                            // counts topology changes
 }
 
-// cache holds what has been computed from the current paths.
+// cache holds the trees and transits that were computed from the current paths.
 type cache struct {
 	trees    sync.Map // Audience -> *[wire.NumClasses]tree
 	transits sync.Map // wire.Label.Path -> *Transit
 	bytes    atomic.Int64
 }
 
-// maxCacheBytes bounds the cache, whose keys clients and other routers choose. When it is full, it starts over.
+// maxCacheBytes bounds the cache, because clients and other routers choose the keys. A full cache is replaced by an empty cache.
 const maxCacheBytes = 4 << 20
 
-// chargeCache counts a new entry of c, whose size follows from that of its key.
+// chargeCache counts a new entry of c, whose size is estimated from the length of the key.
 func (p *Paths) chargeCache(c *cache, key string) {
 	if c.bytes.Add(int64(2*len(key)+256)) > maxCacheBytes {
 		p.cache.CompareAndSwap(c, &cache{})
 	}
 }
 
-// New returns paths to no router. Connect must be called next.
+// New returns a Paths without links. Connect must be called next.
 func New(cfg Config) *Paths {
 	return &Paths{
 		cfg: cfg, links: map[string]*neighbor.Link{}, used: map[string]*[wire.NumClasses]path{},
@@ -97,7 +99,7 @@ func (p *Paths) Connect(network Network) {
 	p.Reroute()
 }
 
-// SetLink sets the link to another interior router, or removes it if link is nil. It reports whether that is a change.
+// SetLink sets the link to another interior router, or removes the link if link is nil. It reports whether anything changed.
 func (p *Paths) SetLink(node string, link *neighbor.Link) (changed bool) {
 	if p.Link(node) == link {
 		return false
@@ -124,7 +126,7 @@ func (p *Paths) change(edit func()) {
 	switches := p.advanceEpochLocked()
 	p.cache.Store(&cache{})
 	p.mu.Unlock()
-	// A link's lock comes before mu.
+	// begin takes a link's lock, which comes before mu in the lock order.
 	for _, sw := range switches {
 		sw.begin()
 	}
@@ -150,8 +152,8 @@ func (p *Paths) Cost(node string) int {
 	return int(cost)
 }
 
-// Audience is a set of routers. It is comparable, and the zero value is empty. Addresses with equal audiences share their trees,
-// which are computed on first use. So a topology change costs nothing for each address.
+// Audience is a set of routers. It is comparable, and the zero value is empty. Addresses with equal audiences share the same
+// trees, which are computed on first use, so a topology change has no cost per address.
 type Audience struct{ names unique.Handle[string] }
 
 // AudienceOf returns the set of the given routers. It may modify nodes.
@@ -174,7 +176,7 @@ func (a Audience) Nodes() []string {
 	return strings.Split(a.names.Value(), " ")
 }
 
-// tree says how copies reach their recipients from here. It is immutable.
+// tree says how copies get from this router to the recipients. It is immutable.
 type tree struct {
 	hops        []hop
 	held        []*pathSwitch // recipients whose copies wait for a path switch
@@ -190,7 +192,7 @@ type hop struct {
 	restricted bool
 }
 
-// Send sends copies of a message that was published at this router. The caller holds a reference.
+// Send sends copies of a message that was published at this router. The caller holds a reference to d.
 func (p *Paths) Send(d *delivery.Delivery, to Audience, b *endpoint.Batch) {
 	if to.IsEmpty() {
 		return // purely local traffic must not wait for a topology change
@@ -200,7 +202,7 @@ func (p *Paths) Send(d *delivery.Delivery, to Audience, b *endpoint.Batch) {
 	p.sendAlong(p.treeTo(to, d.Priority), d, b)
 }
 
-// Reachable returns how many routers of an audience have a path, or are about to get one.
+// Reachable returns how many routers of an audience have a path, or are waiting for a path switch.
 func (p *Paths) Reachable(to Audience, class endpoint.Priority) int {
 	if to.IsEmpty() {
 		return 0
@@ -223,7 +225,7 @@ func (p *Paths) sendAlong(t *tree, d *delivery.Delivery, b *endpoint.Batch) {
 }
 
 func (p *Paths) treeTo(to Audience, class endpoint.Priority) *tree {
-	// The cache is loaded first. If the paths change meanwhile, the result goes into the discarded cache.
+	// Load the cache first, so that if the paths change meanwhile, the stale result goes into the discarded cache.
 	c := p.cache.Load()
 	trees, ok := c.trees.Load(to)
 	if !ok {
@@ -262,8 +264,8 @@ func (p *Paths) treeLocked(nodes []string) tree {
 	return p.hopsLocked(p.epochLocked(), p.branchesLocked(nodes))
 }
 
-// branchesLocked returns the branches that reach nodes. A router that is not in the topology gets a branch of its own, because the
-// connection to it may work.
+// branchesLocked returns the branches that reach nodes. A router that is not in the topology gets a separate branch, because a
+// direct connection to that router may work.
 func (p *Paths) branchesLocked(nodes []string) []mesh.Branch {
 	branches, unknown := p.topology.MulticastTree(nodes)
 	for _, node := range unknown {

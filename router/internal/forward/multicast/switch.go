@@ -16,33 +16,33 @@ import (
 
 // Message order across path changes (G3).
 //
-// All copies of one priority from one router to another follow the same path, so they stay in order. When the path
-// changes, new copies could overtake those still on the old path. The origin therefore sends a flush marker down the
-// old path, and holds new copies for that destination until the marker is settled. The marker is a copy with an empty
-// address. The destination settles it after everything before it; if the path is broken, the router that cannot forward
-// it does.
+// All copies of one priority from one router to another follow the same path, and so stay in order. When the path changes, new
+// copies could overtake copies that are still on the old path. The origin therefore sends a flush marker (a copy with an empty
+// address) down the old path, and holds new copies for that destination until the marker is settled. The destination settles the
+// marker after all earlier copies. If the path is broken, the router that cannot forward the marker settles it.
 //
-// This is fast and loses nothing while the old path works, but it is not sufficient: copies may still be in flight
-// beyond a break, and a hung router settles nothing. So each copy also carries its origin's path epoch, and the
-// destination drops a copy whose epoch is older than one that it has already seen (OrderGuards). The publisher sees that
-// like any other lost copy.
+// Flushing is fast and loses nothing while the old path works, but is not sufficient: copies may still be in flight beyond a
+// break, and a hung router settles nothing. So each copy also carries the origin's path epoch, and the destination drops a copy
+// that is from an older epoch than the newest seen so far (OrderGuards). To the publisher, that looks like any other lost copy.
+//
+// For example, epoch 8 changes the path from a-b-d to a-c-d, because b hangs. After 1 s without progress (FlushTimeout), router a
+// sends the held copies through c. If b later forwards copies of epoch 7, d drops those copies, because epoch 8 has arrived.
 
-// FlushTimeout is how long an old path or connection may make no progress before the router stops waiting for it to
-// drain.
+// FlushTimeout is how long the router waits for an old path or connection to drain while there is no progress.
 const FlushTimeout = time.Second
 
 // Progressed reports whether two readings of a connection's byte count differ by more than heartbeats would explain.
 func Progressed(before, now uint64) bool { return now-before >= 1<<10 }
 
-// path is the way that copies of one priority class have taken to another router. Paths.mu guards it.
+// path is the path that copies of one priority class have taken to another router. Paths.mu guards the fields.
 type path struct {
 	node      string
 	link      *neighbor.Link // to the first hop
-	text      string         // in the format of appendPath; empty if there has been none
+	text      string         // in the format of appendPath; empty if there has never been a path
 	switching *pathSwitch    // set while copies are held
 }
 
-// usePathsLocked returns the paths to a router, and has them flushed from now on when they change.
+// usePathsLocked returns the paths to a router, and adds them to Paths.used, so that later changes cause a flush.
 func (p *Paths) usePathsLocked(node string) *[wire.NumClasses]path {
 	all := p.used[node]
 	if all == nil {
@@ -82,13 +82,14 @@ func (p *Paths) advanceEpochLocked() (switches []*pathSwitch) {
 		}
 		for i := range all {
 			switch old := &all[i]; {
-			case old.switching != nil: // the switch picks up the new path when it finishes
+			case old.switching != nil: // the switch picks up the new path in finish
 			case current.text == "": // remember the last path, which must be flushed before another is used
 			case old.text == "" || old.text == current.text:
 				// No copy is on another path, so there is nothing to flush.
 				*old = current
 			default:
-				// New copies could overtake those on the old path. The marker carries the old epoch, like the copies before it.
+				// New copies could overtake the copies on the old path. The marker carries the old epoch, like the earlier
+				// copies.
 				sw := &pathSwitch{paths: p, path: old, class: endpoint.PriorityLow + endpoint.Priority(i)}
 				sw.old = hop{link: old.link, path: before + old.text}
 				sw.held.Config = buffer.Config{Window: p.cfg.Window, Memory: p.cfg.Memory, ForRouter: true, Dropped: sw.drop}
@@ -100,7 +101,8 @@ func (p *Paths) advanceEpochLocked() (switches []*pathSwitch) {
 	return switches
 }
 
-// pathSwitch holds the copies for one path while its old way is being flushed. It is the origin of the flush marker.
+// pathSwitch holds the copies for one destination and class while the old path is being flushed. It is the delivery.Origin of the
+// flush marker.
 type pathSwitch struct {
 	paths *Paths
 	path  *path
@@ -122,13 +124,13 @@ func (sw *pathSwitch) begin() {
 	marker.Distributed(nil)
 }
 
-// watchProgress ends the switch if the old path makes no progress within the timeout.
+// watchProgress ends the switch if the old path makes no progress within Config.FlushTimeout.
 func (sw *pathSwitch) watchProgress(lastAcked uint64) {
 	time.AfterFunc(sw.paths.cfg.FlushTimeout, func() {
 		switch acked := sw.old.link.Conn().BytesAcked(); {
 		case sw.finished.Load():
 		case sw.reported.Swap(false) || Progressed(lastAcked, acked):
-			// The old path is slow but works. Switching now would make the destination drop the copies still on it.
+			// The old path is slow but works. Switching now would make the destination drop the copies that are still in flight.
 			sw.watchProgress(acked)
 		default:
 			sw.paths.network.Defer(sw.finish)
@@ -136,7 +138,7 @@ func (sw *pathSwitch) watchProgress(lastAcked uint64) {
 	})
 }
 
-// Settle implements delivery.Origin. The last result means that everything before the marker has arrived or is lost.
+// Settle implements delivery.Origin. The final result means that every copy before the marker has arrived or is lost.
 func (sw *pathSwitch) Settle(result delivery.Result, _ *endpoint.Batch) {
 	if result.Interim {
 		sw.reported.Store(true)
@@ -158,7 +160,7 @@ func (sw *pathSwitch) drop(d *delivery.Delivery, messages int, cause delivery.Ca
 	d.Finish(delivery.Released, nil, b)
 }
 
-// finish moves to the current path and sends the held copies on it, ahead of any new ones.
+// finish switches to the current path, and sends the held copies ahead of any new copies.
 func (sw *pathSwitch) finish() {
 	p := sw.paths
 	p.sending.Lock()
@@ -172,11 +174,11 @@ func (sw *pathSwitch) finish() {
 	p.cache.Store(&cache{})
 	p.mu.Unlock()
 
-	// Only senders add copies, so held needs no further lock.
+	// Copies are added only under p.sending, which is locked here, so sw.mu is not needed.
 	for sw.held.Len() > 0 {
 		d := sw.held.Copies()[0].Delivery
 		p.sendAlong(&next, d, nil)
-		d.Finish(delivery.NoReceiver, nil, nil) // the copy has a part of its own now
+		d.Finish(delivery.NoReceiver, nil, nil) // ends the part from hold; the sent copy has a separate part
 		sw.held.Remove(0, nil)
 	}
 	sw.held.Shrink()

@@ -11,25 +11,25 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Transit is what this router does with the copies that carry one path. It is immutable.
+// Transit says how this router delivers and forwards the copies that are labeled with one path. It is immutable.
 type Transit struct {
 	// Local reports whether this router is a recipient.
 	Local bool
 
 	epoch  pathEpoch
-	guards *OrderGuards // of the origin; nil if order is not checked
+	guards *OrderGuards // for the origin router; nil if order is not checked
 	next   tree
 }
 
 // localTransit applies to copies without a path.
 var localTransit = &Transit{Local: true}
 
-// Transit returns the meaning of a wire.Label.Path.
+// Transit parses a wire.Label.Path. The result is cached.
 func (p *Paths) Transit(path string) *Transit {
 	if path == wire.NoPath {
 		return localTransit
 	}
-	c := p.cache.Load() // first, as in treeTo
+	c := p.cache.Load() // loaded first, for the same reason as in treeTo
 	if t, ok := c.transits.Load(path); ok {
 		return t.(*Transit)
 	}
@@ -37,8 +37,8 @@ func (p *Paths) Transit(path string) *Transit {
 	if words := strings.Fields(path); len(words) > 0 {
 		t.epoch = parseEpoch(words[0])
 		t.guards = p.network.OrderGuards(t.epoch.origin)
-		// The words are the epoch, this router, and its children. Without a subtree the copy is only for this router.
-		// In a subtree, the name of a router that only forwards has a slash and does not compare equal.
+		// The words are the epoch, this router, and this router's children. Without a subtree, the copy is only for this router.
+		// If this router only forwards the copy, the name has a leading slash and does not equal Config.Node.
 		t.Local = len(words) == 1 || words[1] == p.cfg.Node
 		children, _ := parsePath(words[min(2, len(words)):], 0)
 		p.mu.Lock()
@@ -50,7 +50,7 @@ func (p *Paths) Transit(path string) *Transit {
 	return t
 }
 
-// Forward sends another router's copy on to the routers behind this one. The caller holds a reference.
+// Forward passes another router's copy to the next routers on the path. The caller holds a reference to d.
 func (p *Paths) Forward(d *delivery.Delivery, t *Transit, b *endpoint.Batch) {
 	if d.Marker && len(t.next.hops) > 0 {
 		p.markers.add(d, t.next.hops)
@@ -64,14 +64,14 @@ type OrderGuards [wire.NumClasses]struct {
 	newest pathEpoch
 }
 
-// InOrder calls deliver, unless a copy from a newer path has overtaken this one (G3). It reports whether it did. Calls for the same
-// origin and class exclude each other.
+// InOrder calls deliver and returns true, unless a copy from a newer path epoch has already arrived (G3). Calls for the same
+// origin and class are serialized.
 func (t *Transit) InOrder(class endpoint.Priority, deliver func()) bool {
 	if t.guards != nil {
 		guard := &t.guards[wire.ClassIndex(class)]
 		guard.mu.Lock()
 		defer guard.mu.Unlock()
-		// Copies from different incarnations of the origin have no publisher in common, so they are not compared.
+		// Copies from different incarnations of the origin have no publisher in common, so their order does not matter.
 		if t.epoch.incarnation == guard.newest.incarnation && t.epoch.number < guard.newest.number {
 			return false
 		}
@@ -82,7 +82,8 @@ func (t *Transit) InOrder(class endpoint.Priority, deliver func()) bool {
 }
 
 // transitMarkers tracks the flush markers that this router is forwarding. A marker may wait here behind a long backlog on a slow
-// link. Its origin times out unless it sees progress, and it sees only the first hop, so transit routers report progress.
+// link. The origin can observe only the first hop, and times out without progress, so transit routers report progress to the
+// origin.
 type transitMarkers struct{ syncutil.Set[*transitMarker] }
 
 type transitMarker struct {

@@ -13,33 +13,41 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Transfers on one AMQP link cannot interleave, so a large message on a shared lane would delay all publishers. It takes a bulk
-// lane instead, which also has a session of its own, because the session window provides a stream's backpressure.
+// Bulk lanes.
 //
-// All lanes use one connection, and the other router handles frames in the order in which they are written. So a route stays in
-// order if it changes lanes only after its earlier copies are written:
+// Transfers on one AMQP link cannot interleave, so a large message on a shared lane would delay all publishers. A stream, or a
+// message over maxSharedSize, therefore uses a bulk lane. Each bulk lane has a separate session, because the session window
+// provides a stream's backpressure.
 //
-//   - Later copies of the route follow the large one on its lane, until that has written them all.
-//   - If the shared lane has a backlog, the large copy waits until a flush marker has passed through that.
+// All lanes use one connection, and the other router handles frames in the order in which they were written. So a route stays in
+// order if it changes lanes only after the earlier copies are written:
+//   - Later copies of the route follow the large copy on the bulk lane, until the lane has written all copies of the route.
+//   - If the shared lane has a backlog, the large copy waits until a flush marker has passed through that backlog.
 //
-// A change of the connection or the path does not wait for the bulk lanes, so later copies can then overtake those on them.
+// For example, a publisher sends A (1 KiB), B (10 MiB) and C (1 KiB) to one address, and A is still buffered on the shared lane.
+// B exceeds 2 MiB, so B goes to a bulk lane, and waits there for a marker that is queued behind A. C is small, but queues behind
+// B. Once C is written, the route returns to the shared lane. Other publishers use the shared lane throughout.
 //
-// A stream occupies its lane for as long as its slowest subscriber, or its publisher, likes. So messages queue only behind those
-// of their own party (G15).
+// A change of the connection or the path does not wait for the bulk lanes, so later copies can then overtake copies on bulk
+// lanes.
+//
+// A stream occupies a lane for as long as the publisher or the slowest subscriber takes. So a message queues only behind messages
+// with the same fairnessKey (G15), until all lanes are busy. If one user starts 20 streams on different routes, the first 8 get a
+// lane each, and the other 12 queue on those 8 lanes. That leaves 24 of the 32 lanes for other users, one lane each.
 
 const (
 	// maxSharedSize is the largest message on a shared lane, in bytes.
 	maxSharedSize = 2 << 20
-	// softMaxBulkLanes is how many lanes may be busy before a party that has one gets no further one.
+	// softMaxBulkLanes is the number of busy lanes at which a fairness key that already has a busy lane gets no further lane.
 	softMaxBulkLanes = 8
-	// maxBulkLanes bounds the lanes to one router. Beyond it, parties share lanes.
+	// maxBulkLanes bounds the bulk lanes to one router. When that many are busy, different fairness keys share lanes.
 	maxBulkLanes = 32
 )
 
 // bulkLanes is the state of a Link for large messages.
 type bulkLanes struct {
 	all           []*lane
-	opened        int // numbers the names of the AMQP links
+	opened        int // lanes opened so far; makes the AMQP link names unique
 	lastPositions map[route]bulkPosition
 	awaitsFlush   map[*delivery.Delivery]bool
 }
@@ -54,16 +62,16 @@ type route struct {
 
 func routeOf(d *delivery.Delivery) route { return route{d.Address, d.User, d.Publisher, d.Priority} }
 
-// bulkPosition is the place of a route's last copy on a bulk lane.
+// bulkPosition is the position of a route's last copy on a bulk lane.
 type bulkPosition struct {
 	lane   *lane
-	number uint64 // lane.taken with that copy
+	number uint64 // lane.enqueued just after that copy was added
 }
 
 func (v bulkPosition) isWritten() bool { return uint64(v.lane.unwritten()) <= v.lane.enqueued-v.number }
 
-// fairnessKey is the user who has published a message. Without one, the first segment of the address stands in, because permissions
-// usually divide addresses by it.
+// fairnessKey identifies the user who published a message. Without a login, the first segment of the address is used instead,
+// because permissions usually divide addresses by that segment.
 type fairnessKey struct {
 	user    delivery.UserID
 	segment string
@@ -79,7 +87,8 @@ func fairnessKeyOf(d *delivery.Delivery) fairnessKey {
 	return fairnessKey{segment: d.Address}
 }
 
-// laneForLocked returns the lane for a copy, or nil if there is none. isFirst reports that its route now leaves the shared lane.
+// laneForLocked returns the lane for a copy, or nil if no lane is available. isFirst reports that this copy moves the route from
+// the shared lane to a bulk lane.
 func (l *Link) laneForLocked(d *delivery.Delivery) (x *lane, isFirst bool) {
 	if l.closed || l.successor != nil {
 		return nil, false
@@ -96,7 +105,7 @@ func (l *Link) laneForLocked(d *delivery.Delivery) (x *lane, isFirst bool) {
 	return l.pickBulkLocked(fairnessKeyOf(d)), true
 }
 
-// recordBulkCopyLocked records that a bulk lane has taken a copy.
+// recordBulkCopyLocked records that the bulk lane x has sent or buffered d, so that later copies of the route follow d.
 func (l *Link) recordBulkCopyLocked(d *delivery.Delivery, x *lane) {
 	if l.bulk.lastPositions == nil {
 		l.bulk.lastPositions = map[route]bulkPosition{}
@@ -106,8 +115,8 @@ func (l *Link) recordBulkCopyLocked(d *delivery.Delivery, x *lane) {
 	l.watchLocked()
 }
 
-// flushBeforeLocked keeps d from being sent until the copies that are now on a shared lane have arrived or are lost. It returns false
-// if there is no memory for a marker.
+// flushBeforeLocked keeps d from being sent until the copies that are currently on the shared lane have arrived or are lost. It
+// returns false if there is no memory for a flush marker.
 func (l *Link) flushBeforeLocked(d *delivery.Delivery, shared *lane, b *endpoint.Batch) bool {
 	if l.bulk.awaitsFlush == nil {
 		l.bulk.awaitsFlush = map[*delivery.Delivery]bool{}
@@ -115,7 +124,7 @@ func (l *Link) flushBeforeLocked(d *delivery.Delivery, shared *lane, b *endpoint
 	d.Pin()
 	l.bulk.awaitsFlush[d] = true
 	marker := delivery.NewMarker(flushed{l, d}, d.Priority)
-	// As a paced copy, the marker does not count against the window.
+	// Pace the marker, because a paced copy does not count against the buffer's window.
 	marker.OnEnqueue = true
 	marker.Pace(nil)
 	marker.AddPart()
@@ -123,7 +132,7 @@ func (l *Link) flushBeforeLocked(d *delivery.Delivery, shared *lane, b *endpoint
 	return l.offerLocked(shared, marker, wire.NoPath, b)
 }
 
-// flushed is the origin of the marker for which a copy waits.
+// flushed is the delivery.Origin of a flush marker. The marker's result unblocks the waiting copy.
 type flushed struct {
 	link    *Link
 	waiting *delivery.Delivery
@@ -131,7 +140,7 @@ type flushed struct {
 
 func (f flushed) Settle(delivery.Result, *endpoint.Batch) {
 	l := f.link
-	// If the marker was dropped, the caller holds the link's lock.
+	// Use a goroutine, because the caller holds l.mu if the marker was dropped.
 	go func() {
 		l.mu.Lock()
 		defer l.mu.Unlock()
@@ -142,7 +151,8 @@ func (f flushed) Settle(delivery.Result, *endpoint.Batch) {
 	}()
 }
 
-// pickBulkLocked returns an idle lane, a new one, or else a busy one. It returns nil if there is none and none can be opened.
+// pickBulkLocked returns a bulk lane for the key p, preferring an idle lane, then a new lane, then a busy lane. It returns nil if
+// no lane exists and none can be opened.
 func (l *Link) pickBulkLocked(p fairnessKey) *lane {
 	var idle, own, others []*lane
 	for _, x := range l.bulk.all {
@@ -156,7 +166,7 @@ func (l *Link) pickBulkLocked(p fairnessKey) *lane {
 		}
 	}
 	if len(own) > 0 && len(own)+len(others) >= softMaxBulkLanes {
-		// The remaining lanes are kept for the parties that have none (G15).
+		// The remaining lanes are reserved for fairness keys without a lane (G15).
 		return leastBusy(own)
 	}
 	x := leastBusy(idle)
@@ -192,15 +202,16 @@ func (l *Link) openBulkLocked() *lane {
 	return x
 }
 
-// tickBulkLocked applies the timeouts of the bulk lanes, and reports whether any is in use.
+// tickBulkLocked applies the timeouts of the bulk lanes, and reports whether any bulk lane is in use.
 func (l *Link) tickBulkLocked(now time.Time) (busy bool) {
 	for _, x := range l.bulk.all {
-		// On a slow network, one message can take longer than the timeout of those behind it. A marker has its own timeout.
+		// On a slow network, writing one message can take longer than the timeout of the queued copies, so progress restarts the
+		// timeouts. So does waiting for a flush marker, which has a separate timeout.
 		awaitsFlush := x.buffer.Len() > 0 && l.bulk.awaitsFlush[x.buffer.Copies()[0].Delivery]
 		if x.writer.Progressed(now) || awaitsFlush {
 			x.buffer.RestartTimeouts(now)
 		}
-		// The other router may be waiting to time out a receiver of its own, so it gets twice as long.
+		// The other router may be waiting for a receiver there to time out, so allow twice the timeout.
 		l.set.Metrics.Dropped(delivery.DropTime, x.writer.AbortStalled(now, 2*l.set.Window.Timeout))
 		busy = busy || len(x.writer.Streams()) > 0
 	}
@@ -208,13 +219,13 @@ func (l *Link) tickBulkLocked(now time.Time) (busy bool) {
 	return busy || len(l.bulk.lastPositions) > 0
 }
 
-// IsBulk reports whether an AMQP link is a bulk lane. The connection works without those.
+// IsBulk reports whether an AMQP link is a bulk lane. The connection remains usable when a bulk lane detaches.
 func IsBulk(link endpoint.Link) bool {
 	l, ok := link.Data().(*Link)
 	return ok && !slices.ContainsFunc(l.shared, func(x *lane) bool { return x.writer.Link == link })
 }
 
-// BulkDetached drops the copies and ends the session of a link for which IsBulk is true.
+// BulkDetached drops the buffered copies of a detached bulk lane, and ends the lane's session. IsBulk(link) must be true.
 func BulkDetached(link endpoint.Link) {
 	l := link.Data().(*Link)
 	l.mu.Lock()

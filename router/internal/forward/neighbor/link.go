@@ -1,10 +1,9 @@
 // Package neighbor sends copies of direct messages to another router or to an edge.
 //
-// A [Link] stands for one connection, and has a lane for each of its AMQP links:
-//
-//   - A shared lane for each priority class, in a session of its own, so that a class that waits for credit or for its window
-//     does not delay another. An edge has one for all classes.
-//   - Bulk lanes for large messages, which are opened on demand (bulk.go).
+// A [Link] represents one connection, and consists of lanes. A lane is an AMQP link with a buffer:
+//   - Each priority class has a shared lane in a separate session, so that a class that waits for credit or for the session
+//     window does not delay another class. An edge has a single shared lane for all classes.
+//   - Bulk lanes carry large messages, and are opened on demand (bulk.go).
 //
 // Copies of one route and class arrive in order. Each copy is a part of its delivery until the other router has answered.
 package neighbor
@@ -21,14 +20,14 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Set is what the links of one router share. The exported fields are required, and must not change.
+// Set holds the state that all Links of one router share. The exported fields are required, and must not change.
 type Set struct {
 	Node    string             // this router
-	Window  buffer.Window      // of each lane
-	Memory  *buffer.UserMemory // without a user
+	Window  buffer.Window      // bounds each lane's buffer
+	Memory  *buffer.UserMemory // not tied to a user
 	Metrics *delivery.Metrics
 
-	watched syncutil.Set[*Link] // those with buffered copies or busy bulk lanes; its lock is taken after a link's
+	watched syncutil.Set[*Link] // watched holds the links with buffered copies or busy bulk lanes. The set's lock is taken after Link.mu.
 }
 
 // Tick applies the timeouts. It must be called periodically.
@@ -38,34 +37,34 @@ func (set *Set) Tick(now time.Time) {
 	}
 }
 
-// Link is the way to one router or edge. It is the data of each of its AMQP links, whose events the connection's handler passes
-// to Credit, Outcome, Dropped and BulkDetached. Its methods are safe for concurrent use.
+// Link sends copies to one router or edge. Each lane's AMQP link has the Link as its Data, and the connection's handler passes
+// that AMQP link's events to Credit, Outcome, Dropped and BulkDetached. The methods are safe for concurrent use.
 type Link struct {
 	Node string // the receiving router
-	Edge bool   // it is an edge that is attached to this router
+	Edge bool   // the receiver is an edge that is attached to this router
 
 	set          *Set
 	conn         *endpoint.Conn
 	takesBundles bool
-	shared       []*lane // by wire.ClassIndex, or one for an edge
+	shared       []*lane // indexed by wire.ClassIndex; a single lane for an edge
 
 	mu        sync.Mutex
 	bulk      bulkLanes
 	successor *Link  // see HandOver
 	prefix    []byte // reused for the label of each copy
-	watched   bool   // it is in Set.watched
+	watched   bool   // the Link is in Set.watched
 	closed    bool
 }
 
-// lane is one AMQP link, and the copies that wait for it. Link.mu guards it.
+// lane is one AMQP link, and the copies that wait to be sent on that link. Link.mu guards the fields.
 type lane struct {
 	writer delivery.Writer
 	buffer buffer.Buffer
 	paused bool // another connection is about to take over
 
 	// Only for a bulk lane.
-	fairnessKey fairnessKey // that used it last
-	enqueued    uint64      // copies that it has sent or buffered so far
+	fairnessKey fairnessKey // the last key that the lane was assigned to
+	enqueued    uint64      // copies sent or buffered so far
 }
 
 func (set *Set) newLane(link *endpoint.Sender) *lane {
@@ -80,7 +79,7 @@ func (x *lane) unwritten() int {
 	return queued + x.buffer.Len()
 }
 
-// drop counts a copy and ends its part. The publisher of a presettled message learns nothing else about the loss.
+// drop counts a dropped copy and ends the copy's part. For a presettled message, the publisher gets no other sign of the loss.
 func (set *Set) drop(d *delivery.Delivery, cause delivery.Cause, b *endpoint.Batch) {
 	set.dropMessages(d, d.Messages(), cause, b)
 }
@@ -92,7 +91,7 @@ func (set *Set) dropMessages(d *delivery.Delivery, messages int, cause delivery.
 	d.Finish(delivery.Released, nil, b)
 }
 
-// Open attaches the shared lanes to another interior router. The one with normal priority uses the given session. version is the
+// Open attaches the shared lanes to another interior router. The lane with normal priority uses the given session. version is the
 // protocol version of the connection. Open must be called on the connection's reader goroutine.
 func (set *Set) Open(session *endpoint.Session, node string, version uint8) (*Link, error) {
 	l := &Link{Node: node, set: set, conn: session.Conn(), takesBundles: version >= wire.BundlesVersion}
@@ -125,11 +124,11 @@ func (l *Link) attach(s *endpoint.Session, name, target string) (*lane, error) {
 	return l.set.newLane(link), nil
 }
 
-// AcceptEdge accepts the AMQP link that an edge has attached for its direct messages.
+// AcceptEdge accepts the AMQP link that an edge has attached to receive direct messages.
 func (set *Set) AcceptEdge(link *endpoint.Sender, edge string) *Link {
 	l := &Link{Node: edge, Edge: true, set: set, conn: link.Conn(), shared: []*lane{set.newLane(link)}}
 	link.SetData(l)
-	// This end must know which copies get an outcome, so the edge has no say in the settle mode (2.7.3).
+	// This router must know which copies get an outcome, so the settle mode that the edge requested is ignored (2.7.3).
 	response := link.AttachResponse()
 	response.SndSettleMode = amqp.SenderMixed
 	link.Accept(response)
@@ -168,7 +167,7 @@ func (l *Link) Offer(d *delivery.Delivery, path string, b *endpoint.Batch) {
 	}
 	l.mu.Lock()
 	if successor := l.successor; successor != nil {
-		// The caller found l before HandOver.
+		// The caller looked up l before HandOver was called.
 		l.mu.Unlock()
 		successor.Offer(d, path, b)
 		return
@@ -186,7 +185,7 @@ func (l *Link) Offer(d *delivery.Delivery, path string, b *endpoint.Batch) {
 	default:
 		mayOvertake := isFirst && shared.unwritten() > 0
 		if mayOvertake && !l.flushBeforeLocked(d, shared, b) {
-			l.set.drop(d, delivery.DropMemory, b) // without a marker, nothing would keep it in order (G3)
+			l.set.drop(d, delivery.DropMemory, b) // without a marker, d could overtake earlier copies (G3)
 			return
 		}
 		if l.offerLocked(x, d, path, b) {
@@ -195,7 +194,7 @@ func (l *Link) Offer(d *delivery.Delivery, path string, b *endpoint.Batch) {
 	}
 }
 
-// offerLocked returns false if the buffer has dropped the copy.
+// offerLocked sends or buffers a copy on the lane x. It returns false if the buffer dropped the copy.
 func (l *Link) offerLocked(x *lane, d *delivery.Delivery, path string, b *endpoint.Batch) bool {
 	if x.buffer.Len() == 0 {
 		if done, _ := l.sendLocked(x, d, path, b); done {
@@ -231,7 +230,7 @@ func (l *Link) TrySend(d *delivery.Delivery, b *endpoint.Batch) (sent, unsettled
 	return sent, unsettled
 }
 
-// Credit sends the copies that wait for one of the AMQP links.
+// Credit sends the buffered copies of the lane whose AMQP link has received credit.
 func (l *Link) Credit(link *endpoint.Sender, b *endpoint.Batch) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -282,7 +281,8 @@ func (l *Link) tick(now time.Time) {
 	}
 }
 
-// Pause stops sending on the shared lane of a class, whose copies then wait without expiring. It returns the lane's AMQP link.
+// Pause stops sending on the shared lane of a class, and returns the lane's AMQP link. Buffered copies do not expire while the
+// lane is paused.
 func (l *Link) Pause(class endpoint.Priority) *endpoint.Sender {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -301,8 +301,8 @@ func (l *Link) Resume() {
 	}
 }
 
-// HandOver passes the copies of the shared lanes, and all future ones, to a link that has not been offered any yet. The bulk lanes
-// finish their messages.
+// HandOver passes the buffered copies of the shared lanes, and all future copies, to successor, which must not have been offered
+// any copy yet. The bulk lanes of l finish sending their messages.
 func (l *Link) HandOver(successor *Link) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -338,7 +338,7 @@ func (l *Link) Messages() (n uint64) {
 	return n
 }
 
-// Close drops the buffered copies, and all future ones, because the connection is gone.
+// Close drops the buffered copies, and all future copies, because the connection is gone.
 func (l *Link) Close() {
 	l.mu.Lock()
 	defer l.mu.Unlock()

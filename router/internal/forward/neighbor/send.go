@@ -7,22 +7,22 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// presettles reports whether the other router's answer to a copy is not needed.
+// presettles reports whether a copy of d can be sent settled, because the other router's answer is not needed.
 func presettles(d *delivery.Delivery) bool {
 	if d.OnEnqueue {
-		// The answer only ends pacing, or answers a sender that waits.
+		// The answer is needed only to end pacing, or to give a waiting sender an outcome.
 		return d.Taken() || (d.IsSettled() && !d.IsPaced())
 	}
 	return d.IsSettled() && d.Balancer() == nil // the other router reports whether a consumer took an anycast copy
 }
 
-// sendLocked sends a copy. done is false if the copy must wait, and true if it was sent or has ended unsent.
+// sendLocked sends a copy. done is false if the copy must wait, and true if the copy was sent or discarded.
 func (l *Link) sendLocked(x *lane, d *delivery.Delivery, path string, b *endpoint.Batch) (done, unsettled bool) {
 	if x.paused || l.bulk.awaitsFlush[d] {
 		return false, false
 	}
 	if d.IsBundle() && !l.takesBundles {
-		// It was buffered before HandOver, and the other router has been rolled back since.
+		// The bundle was buffered before HandOver, and the other router has since been rolled back to a version without bundles.
 		l.set.drop(d, delivery.DropNoPath, b)
 		return true, false
 	}
@@ -47,7 +47,7 @@ func (l *Link) sendLocked(x *lane, d *delivery.Delivery, path string, b *endpoin
 	return true, false
 }
 
-// maxCachedPrefix is the largest Link.prefix in bytes. Nothing is charged for it.
+// maxCachedPrefix bounds Link.prefix in bytes, because that buffer is not charged to any budget.
 const maxCachedPrefix = 1024
 
 // prefixLocked returns the label of a copy, followed by head. The result is valid until the next call.
@@ -73,8 +73,8 @@ func (l *Link) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 		return
 	}
 	defer d.Unpin()
-	// The other router settles without a state if none of its consumers took the copy. A lost copy is untaken only if it
-	// was never written, because otherwise a consumer may have it.
+	// The other router settles without a state if no consumer there took the copy. A lost copy counts as untaken only if it was
+	// never written, because otherwise a consumer may have the message.
 	untaken := out.State == nil && (!out.Lost || !out.Sent)
 	_, accepted := out.State.(amqp.Accepted)
 	switch {
@@ -88,12 +88,12 @@ func (l *Link) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 		d.MarkUnselected()
 		d.Finish(delivery.NoReceiver, nil, b)
 	case d.OnEnqueue && wire.IsBuffered(out.State):
-		d.Finish(delivery.Accepted, nil, b) // no subscriber there has taken it, so pacing continues for the other copies
+		d.Finish(delivery.Accepted, nil, b) // No subscriber there has taken the copy, so pacing continues for the other copies.
 	case d.OnEnqueue && untaken && !out.Lost:
-		d.Finish(delivery.NoReceiver, nil, b) // its last subscriber has just left, which must not fail the publisher
+		d.Finish(delivery.NoReceiver, nil, b) // The last subscriber there has just left, which must not fail the publish.
 	default:
 		if d.OnEnqueue && out.Lost && !out.Aborted {
-			// The publisher may get accepted because of another copy, so only the metric shows this loss.
+			// Another copy may still make the outcome accepted, so only the metric shows this loss.
 			l.Dropped(d.Messages())
 		}
 		d.FinishCopy(l, outcomeOf(out), b)
@@ -104,11 +104,11 @@ func (l *Link) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 func (l *Link) received(d *delivery.Delivery, b *endpoint.Batch) {
 	switch {
 	case d.Balancer() != nil:
-		// A consumer has the copy, so it will not come back.
+		// A consumer has the copy, so the other router will not send the copy back.
 		d.Balancer().Placed(l, d, b)
 		d.RevokeIfAbandoned(b)
 	case d.OnEnqueue:
-		// The copy is queued there, so the publisher can be answered. Its part continues, for pacing.
+		// The other router has queued the copy, so the publisher can be answered. The copy's part stays open for pacing.
 		d.Record(delivery.Accepted, b)
 	case d.Marker:
 		// The path ahead of the marker is still draining.
@@ -122,7 +122,7 @@ func outcomeOf(out *endpoint.Outcome) amqp.DeliveryState {
 	case wire.IsOutcome(out.State):
 		return out.State
 	case out.Lost && out.Sent:
-		return amqp.Modified{DeliveryFailed: true} // a receiver may have seen it
+		return amqp.Modified{DeliveryFailed: true} // a receiver may have seen the copy
 	}
 	return amqp.Released{}
 }
@@ -130,5 +130,6 @@ func outcomeOf(out *endpoint.Outcome) amqp.DeliveryState {
 // Dropped counts presettled copies that were still unwritten when their AMQP link ended.
 func (l *Link) Dropped(copies int) { l.set.Metrics.Dropped(delivery.DropNoPath, copies) }
 
-// Revoked implements delivery.Receiver. Publishers' credit bounds the unsettled copies, so the link does not count them.
+// Revoked implements delivery.Receiver. It does nothing: publishers' credit bounds the unsettled copies, so the Link keeps no
+// count.
 func (l *Link) Revoked(*endpoint.Batch) {}

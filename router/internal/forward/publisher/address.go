@@ -8,7 +8,8 @@ import (
 	"github.com/posthouse/posthouse/router/internal/naming"
 )
 
-// parseTarget returns the meaning of a relayed message's address, or an error if a client cannot publish to it.
+// parseTarget parses the address of a message on an anonymous link. It returns an error if clients cannot publish to that
+// address.
 func parseTarget(to string) (naming.ClientAddress, *amqp.Error) {
 	a, err := naming.ParseAddress(to)
 	if err != nil {
@@ -20,7 +21,7 @@ func parseTarget(to string) (naming.ClientAddress, *amqp.Error) {
 // annotationJMSDest is the message annotation in which a JMS client gives the type of the message's destination.
 const annotationJMSDest amqp.Symbol = "x-opt-jms-dest"
 
-// messageType returns the address type that a relayed message expects, or linkType if the message does not say.
+// messageType returns the address type that a message on an anonymous link expects, or linkType if the message states no type.
 func messageType(s *amqp.Sections, linkType store.AddressType) store.AddressType {
 	v, err := s.MessageAnnotation(annotationJMSDest)
 	if v == nil || err != nil {
@@ -56,10 +57,10 @@ func ErrNotTopic(address string) *amqp.Error {
 }
 
 // checkReply returns an error for a JMS client's message to a deleted temporary address of this router, because JMS responders
-// expect an InvalidDestinationException. Any other such message has no receiver, and is released.
+// expect an InvalidDestinationException. Another client's message to such an address has no receiver, and is released.
 func (r *route) checkReply(m *message, s *amqp.Sections) *amqp.Error {
 	isDeleted := r.address.TempOwner == r.p.manager.cfg.Node && !r.address.HasQueue()
-	// A rejection would end the link of a presettled message, and fail a transaction.
+	// A rejection would end the link if m is presettled, and would fail the transaction if m is in a transaction.
 	mayReject := !m.IsSettled() && m.posting == nil
 	if !isDeleted || !mayReject {
 		return nil

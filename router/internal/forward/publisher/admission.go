@@ -11,31 +11,34 @@ import (
 	"github.com/posthouse/posthouse/router/internal/syncutil"
 )
 
-// admissionQueue decides whose messages go next when the store has room again.
+// admissionQueue decides which waiting messages go next when the store has room again.
 //
-// Users take turns, and so do the routes of one user. A publisher therefore waits for about one message of each other
-// user, however many connections those have and however much they have queued.
+// Users are served round-robin, and so are the routes of one user. A publisher therefore waits for about one message of each
+// other user, regardless of how many connections and queued messages the other users have. For example, if user A has 100 waiting
+// routes and user B has 1, B's route is served after at most one turn of A, not after 100.
 type admissionQueue struct {
-	routes  syncutil.Set[*route]   // with messages that wait
-	commits syncutil.Set[*Posting] // that wait
+	routes  syncutil.Set[*route]   // routes with waiting messages
+	commits syncutil.Set[*Posting] // commits that wait for admission
 
-	// clock orders the turns, in bytes (fair queuing). A route's next turn is later by as much as it has just
-	// sent, and the turn that would end first goes first. So small messages pass large ones. It is owned by Manager.Run.
+	// clock is the virtual time of fair queuing, in bytes. A route's next turn is delayed by the bytes that the route has just
+	// sent, and the turn that would end first goes first. So if two routes of a user are equally due, a 1 KiB message goes before
+	// a 1 MiB message. Manager.Run owns clock.
 	clock uint64
 
-	// admittedBytes is the size of the messages that the store has admitted but not yet got. Readers ask concurrently, so
-	// without a bound all of them could be admitted to the same free space.
+	// admittedBytes is the size of the messages that the store has admitted but not yet received. Reader goroutines ask for
+	// admission concurrently, so without a bound the store could promise the same free space to every reader.
 	admittedBytes atomic.Int64
 }
 
 const (
 	// turnBytes is how much a route sends in one turn, unless a single message is larger.
 	turnBytes = 64 << 10
-	// smallMessage is the size up to which a message does not count in admissionQueue.entering.
+	// smallMessage is the size in bytes up to which a message does not count in admissionQueue.admittedBytes.
 	smallMessage = 4 << 10
 )
 
-// enter reports whether an admitted message may go to the store without taking a turn. If so, leave must follow.
+// enter reports whether an admitted message may go to the store without waiting for a turn. If so, the caller must call leave
+// later.
 func (q *admissionQueue) enter(size int64) bool {
 	if size <= smallMessage {
 		return true
@@ -54,9 +57,9 @@ func (q *admissionQueue) leave(size int64) {
 	}
 }
 
-// retry offers each route one turn, and reports whether any took it. Only Manager.Run calls it.
+// retry offers each route one turn, and reports whether any route sent a message. Only Manager.Run calls retry.
 func (q *admissionQueue) retry() (again bool) {
-	// Commits go first, oldest first. Their window (see Posting.reserve) keeps them from displacing the routes.
+	// Commits go first, oldest first. The window for commits (see Posting.reserve) keeps commits from starving the routes.
 	commits := q.commits.List()
 	slices.SortFunc(commits, func(a, b *Posting) int { return a.commit.deadline.Compare(b.commit.deadline) })
 	for _, t := range commits {
@@ -68,7 +71,7 @@ func (q *admissionQueue) retry() (again bool) {
 		r.turnEnd = r.nextTurn + r.firstBlockedSize()
 	}
 	slices.SortFunc(routes, func(a, b *route) int { return cmp.Compare(a.turnEnd, b.turnEnd) })
-	// Group the routes by user. Each user's routes stay in the order of their turns.
+	// Group the routes by user. Each user's routes stay sorted by turnEnd.
 	var users [][]*route
 	index := map[*buffer.UserMemory]int{}
 	for _, r := range routes {
@@ -80,8 +83,8 @@ func (q *admissionQueue) retry() (again bool) {
 		}
 		users[i] = append(users[i], r)
 	}
-	// The first user may get all the room. A fixed order, such as by last turn, would let a user's traffic to one shard
-	// cost it its turns at another.
+	// Shuffle, because the first user may get all the room. With a fixed order, such as by last turn, a user's traffic to one
+	// shard would cost that user turns at another shard.
 	rand.Shuffle(len(users), func(i, j int) { users[i], users[j] = users[j], users[i] })
 	// In each round, every user sends on one route.
 	for len(users) > 0 {
@@ -104,7 +107,7 @@ func (r *route) firstBlockedSize() uint64 {
 	return uint64(r.blocked[0].Content.Size())
 }
 
-// giveTurn lets the first route that can send do so, and returns the routes after it.
+// giveTurn gives a turn to the first route that can send, and returns the remaining routes.
 func (q *admissionQueue) giveTurn(routes []*route) (rest []*route, sent bool) {
 	for i, r := range routes {
 		bytes := r.retry()
@@ -114,7 +117,7 @@ func (q *admissionQueue) giveTurn(routes []*route) (rest []*route, sent bool) {
 			return len(r.blocked) == 0
 		})
 		if bytes > 0 {
-			// The next turn is counted from the clock, so a route cannot save up turns while it is idle.
+			// The next turn is counted from the clock, so that an idle route cannot save up turns.
 			q.clock = max(q.clock, r.nextTurn)
 			r.nextTurn = q.clock + uint64(bytes)
 			return routes[i+1:], true
@@ -123,18 +126,19 @@ func (q *admissionQueue) giveTurn(routes []*route) (rest []*route, sent bool) {
 	return nil, false
 }
 
-// uplinkWindow bounds the bytes that one user of an edge has at the interior router. That router cannot hold back one
-// client of an edge, so the excess must wait at the edge.
+// uplinkWindow bounds the bytes that one user of an edge has in flight at the interior router. The interior router cannot
+// throttle a single client of an edge, so the excess must wait at the edge.
 const uplinkWindow = 8 << 20
 
-// usesUplinkWindow leaves out the messages whose outcome a consumer may delay for as long as it likes.
+// usesUplinkWindow reports whether m counts against uplinkWindow. Messages whose outcome a consumer can delay indefinitely do not
+// count.
 func (r *route) usesUplinkWindow(m *message) bool {
 	uplink := r.p.manager.uplink
 	return uplink != nil && (m.OnEnqueue || r.isStored()) && !uplink.IsAnycast(r.address.Name)
 }
 
-// uplinkWindowClosed reports whether m must wait. Up to three windows, each route may have one message, so that one
-// slow address does not stop the user's others.
+// uplinkWindowClosed reports whether m must wait for room in uplinkWindow. A route with nothing in flight may send one message
+// until the user has three windows (24 MiB) in flight, so that a slow address does not block the user's other addresses.
 func (r *route) uplinkWindowClosed(m *message) bool {
 	limit := int64(uplinkWindow)
 	switch {
@@ -143,7 +147,7 @@ func (r *route) uplinkWindowClosed(m *message) bool {
 	case r.atUplink.Load() == 0:
 		limit *= 3
 	case m.IsLarge():
-		return true // it gets a link of its own, on which it could overtake the earlier messages (G3)
+		return true // A large message gets a separate link, and could overtake the earlier messages (G3).
 	}
 	return r.p.memory.AtUplink.Load() >= limit && r.usesUplinkWindow(m)
 }
@@ -170,7 +174,7 @@ func (m *message) leaveUplinkWindow() {
 // block registers a route whose messages wait for admission.
 func (mgr *Manager) block(r *route) {
 	mgr.admission.routes.Add(r)
-	mgr.AdmissionChanged() // it may have changed since it was checked
+	mgr.AdmissionChanged() // admission may have changed since the check
 }
 
 // BlockedAddresses returns the addresses for which publishes wait for the store's admission.
@@ -194,7 +198,7 @@ func (mgr *Manager) BlockedRoutes() (n int) {
 	return n
 }
 
-// discardBlocked frees the messages that are still blocked when the router has stopped.
+// discardBlocked frees the messages that still wait for admission when the router has stopped.
 func (mgr *Manager) discardBlocked() {
 	for _, r := range mgr.admission.routes.List() {
 		r.p.mu.Lock()

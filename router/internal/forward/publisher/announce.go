@@ -23,7 +23,7 @@ func (mgr *Manager) Announce(address string, payload []byte) (sent bool, err err
 	if admission.MissingQueue {
 		admission = mgr.store.AdmitQueue(store.QueueRequest{Address: address})
 	}
-	// An event is not held for admission. Without a quorum, it must first be counted as a gap for the durable
+	// An event never waits for admission. Without a quorum, the event is sent only after being counted as a gap for any durable
 	// subscriptions that may exist.
 	if admission.Kind == store.Wait || (admission.Kind == store.Direct && admission.Partitioned && !mgr.store.CountPartitioned(address)) {
 		return false, nil
@@ -52,7 +52,7 @@ func (mgr *Manager) Announce(address string, payload []byte) (sent bool, err err
 	return true, nil
 }
 
-// eventReceipt frees an event when the store is done with it.
+// eventReceipt frees an event once the store has returned a result.
 type eventReceipt struct{ event *delivery.Delivery }
 
 func (r eventReceipt) Done(store.Result) { r.event.Release() }

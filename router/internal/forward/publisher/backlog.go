@@ -10,11 +10,12 @@ import (
 
 // Messages that wait for the consumers of an anycast address (G15).
 //
-// They are never dropped, and credit does not bound their bytes. Once memory is crowded, each further one therefore holds
-// back its link until a consumer takes it. A stalled address then leaves memory for the other traffic of its publishers'
-// users. A message from an edge is charged to its own user while it waits, so that the edge's other users do not pay.
+// These messages are never dropped, and credit does not bound their bytes. Under memory pressure, each further message therefore
+// throttles the publisher's link until a consumer takes the message. A stalled address thus leaves memory for the other traffic
+// of the same users. A waiting message from an edge is charged to the user who published it, so that the edge's other users are
+// not affected.
 
-// payer returns who is charged while the message waits.
+// payer returns the memory of the user who is charged while the message waits.
 func (m *message) payer() *buffer.UserMemory {
 	p := m.publisher
 	if !p.sender.sharesLink {
@@ -26,7 +27,8 @@ func (m *message) payer() *buffer.UserMemory {
 // CheckBacklog implements delivery.Payer.
 func (m *message) CheckBacklog() *amqp.Error {
 	p, payer := m.publisher, m.payer()
-	// Each link of an edge has messages on their way when it is held back. Stopping those would stop all its users.
+	// Each link of an edge still has messages in flight when the link is throttled. If the memory is full, reject such messages,
+	// because blocking the connection would stop all users of the edge.
 	sharesConnection := p.sender.sharesLink && payer.User() != ""
 	if sharesConnection && (payer.IsFull() || p.memory.IsFull()) {
 		return errNoMemory

@@ -17,19 +17,19 @@ func (r *route) brokerOutcome(result *delivery.Result, state amqp.DeliveryState)
 	}
 	switch {
 	case kind == delivery.Rejected && r.p.sender.needsReceiver && !result.Decided:
-		// A rejection by the store or this router is final, so this one is a subscriber's.
+		// A rejection by the store or this router sets result.Decided, so this rejection comes from a subscriber.
 		return markBySubscriber(state), kind
 	case kind == delivery.Rejected:
-		// The rejection already has its own error.
+		// The rejection already carries an error.
 	case r.p.manager.store.Brokered(r.address.Name) != "":
-		// Some clients, such as go-amqp, report released and modified as success.
+		// Reject the message, because some clients, such as go-amqp, report released and modified as success.
 		return amqp.Rejected{Error: errNoBroker(r.address.Name, kind == delivery.Modified)}, delivery.Rejected
 	case kind == delivery.NoReceiver && r.p.sender.needsReceiver && result.Unselected:
-		// The bridge holds a rejected message and retries. A released one would circle, and use up the broker's
-		// delivery limit.
+		// The bridge holds a rejected message and retries. A released message would loop through the broker, and use up the
+		// broker's delivery limit.
 		return amqp.Rejected{Error: errUnselected}, delivery.Rejected
 	case kind == delivery.NoReceiver && r.p.sender.needsReceiver:
-		// The broker must keep the message, even if the policy accepts unrouted ones.
+		// The broker must keep the message, even if the policy accepts unrouted messages.
 		return amqp.Released{}, kind
 	}
 	return state, kind
@@ -38,7 +38,8 @@ func (r *route) brokerOutcome(result *delivery.Result, state amqp.DeliveryState)
 var errUnselected = amqp.Errorf(amqp.ErrCondPreconditionFailed, "no selector matches it; add a receiver that takes it, "+
 	"or use a durable subscription and a rule with discard-unmatched")
 
-// errNoBroker returns the rejection of a message that got no outcome from a broker. sent reports that one may have it.
+// errNoBroker returns the rejection of a message that got no outcome from a broker. sent means that a broker may have the
+// message.
 func errNoBroker(address string, sent bool) *amqp.Error {
 	err := amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "not delivered: no broker of %q is connected; send it again", address)
 	err.Info = map[amqp.Symbol]any{"reason": wire.ReasonBroker, "retry-after-ms": uint32(1000)}
@@ -49,7 +50,8 @@ func errNoBroker(address string, sent bool) *amqp.Error {
 	return err
 }
 
-// errBrokerTransaction returns the rejection of a message whose commit could not wait for the broker's outcome.
+// errBrokerTransaction returns the rejection of a transaction's message to a broker. A commit cannot wait for the broker's
+// outcome.
 func errBrokerTransaction(address string) *amqp.Error {
 	return amqp.Errorf(amqp.ErrCondNotImplemented, "a transaction cannot send to %q, whose messages go directly to a broker; "+
 		"send outside the transaction, or feed the broker rule from a queue", address)

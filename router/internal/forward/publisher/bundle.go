@@ -8,18 +8,20 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// maxBundleBytes is the size at which a run is full. With its last message and its label, it still fits into half a read buffer.
+// maxBundleBytes is the size at which a bundle is full. Including the last message and the label, a full bundle still fits into
+// half a read buffer.
 const maxBundleBytes = 28 << 10
 
-// openBundle is the run that a link's next message may join (see package delivery). It is owned by the connection's reader goroutine.
-// No message waits in it: it exists only while a further message of the link has already been read.
+// openBundle is the bundle that a link's next message may join (see package delivery). The connection's reader goroutine owns it.
+// Bundling adds no delay, because a bundle stays open only if the link's next message has already been read.
 type openBundle struct {
-	payload  *endpoint.Message // nil if there is no run
+	payload  *endpoint.Message // nil if no bundle is open
 	messages uint8
 	priority endpoint.Priority
 }
 
-// joinBundle adds a message to the link's run, and sends that unless more may join. If it returns false, it has done nothing.
+// joinBundle adds a message to the link's bundle, and sends the bundle unless more messages may join. If the message cannot be
+// bundled, joinBundle does nothing and returns false.
 func (p *Publisher) joinBundle(in *endpoint.Delivery, b *endpoint.Batch) bool {
 	bundle, message := &p.bundle, in.Message.Bytes()
 	// A delivery state means that the message may belong to a transaction.
@@ -34,7 +36,7 @@ func (p *Publisher) joinBundle(in *endpoint.Delivery, b *endpoint.Batch) bool {
 	}
 	priority := p.route.priority
 	if p.route.perMessagePriority {
-		header, _ := s.Header() // isPlain has checked it
+		header, _ := s.Header() // isPlain has validated the header
 		priority = header.Priority
 	}
 	if class := priorityClass(priority); class != bundle.priority {
@@ -54,18 +56,19 @@ func (p *Publisher) joinBundle(in *endpoint.Delivery, b *endpoint.Batch) bool {
 	return true
 }
 
-// mayBeginBundle reports whether the link, its address and its receivers allow a run that begins with a message.
+// mayBeginBundle reports whether the link, the address and the receivers allow a new bundle that begins with the given message.
 func (p *Publisher) mayBeginBundle(in *endpoint.Delivery) bool {
 	r := p.route
 	if !in.More || r == nil || !r.isAdmitted(in.Read) {
 		return false
 	}
 	needsOwnDelivery := p.sender.tagsMessages || p.producer != nil || r.dedup.All || r.endToEnd
-	// A temporary or anycast address has no type. A run that this router would split at once saves nothing.
+	// r.typed excludes temporary and anycast addresses. TakesBundles excludes bundles that this router would split at once, which
+	// would save nothing.
 	return !needsOwnDelivery && r.typed && r.address.Targets().TakesBundles()
 }
 
-// sendBundle distributes the link's run, if it has one.
+// sendBundle distributes the link's open bundle, if any.
 func (p *Publisher) sendBundle(b *endpoint.Batch) {
 	bundle := p.bundle
 	if bundle.payload == nil {
@@ -84,7 +87,8 @@ func (p *Publisher) sendBundle(b *endpoint.Batch) {
 	m.endRead()
 }
 
-// isPlain scans a small message into s, and reports whether it is valid, is authorized, and reaches subscribers unchanged and at once.
+// isPlain scans a small message into s, and reports whether the message is valid, is authorized, and reaches subscribers
+// unchanged and without a delay.
 func (p *Publisher) isPlain(s *amqp.Sections, payload []byte) bool {
 	if len(payload) == 0 || amqp.CheckMessage(payload, true) != nil || content.ScanHead(s, payload) != nil {
 		return false

@@ -17,18 +17,18 @@ import (
 	"github.com/posthouse/posthouse/router/internal/syncutil"
 )
 
-// A message with a delivery delay is admitted and stored at once, and the store delays its deliveries. The copies for
-// non-durable subscribers are made only when the delay has ended. Until then the publisher's router keeps the message in
-// memory, provided that the address has such a subscriber when the message is published.
+// A message with a delivery delay is admitted and stored at once, and the store delays the deliveries. The copies for non-durable
+// subscribers are made only when the delay has ended. Until then the publisher's router keeps the message in memory, provided
+// that the address had such a subscriber when the message was published.
 //
-// A connected edge router leaves all of this to its interior router, which therefore sends the edge a copy as well.
+// A connected edge leaves delays to the interior router, which therefore sends the edge a copy as well.
 
 // planCopies sets message.plan for an admitted message that has a delay. It returns an error if the delay cannot be
 // honored.
 func (r *route) planCopies(m *message, admission store.Admission) *amqp.Error {
 	mgr, name := r.p.manager, r.address.Name
 	early := m.delay.Remaining(time.Now().UnixMilli()) > 0
-	m.exclude = nil // a connected edge makes no copies of a message with a delay, so it needs one from here
+	m.exclude = nil // A connected edge makes no copies of a delayed message, and so needs a copy from this router.
 	refuse := func(reason string) *amqp.Error {
 		return amqp.Errorf(amqp.ErrCondNotImplemented, "cannot delay a message to %q: %s; use a queue", name, reason)
 	}
@@ -38,17 +38,17 @@ func (r *route) planCopies(m *message, admission store.Admission) *amqp.Error {
 	case early && (r.address.Balancer() != nil || (mgr.uplink != nil && mgr.uplink.IsAnycast(name))):
 		return refuse("its policy (distribution) gives each message to a live consumer")
 	case m.resent:
-		// An edge has sent the message before, so subscribers may have it. route.send makes no copies.
+		// An edge has resent the message, so subscribers may already have a copy. route.send makes no copies.
 	case mgr.uplink != nil && admission.Kind == store.Durable:
-		// This edge passes the message to its interior router, which sends a copy back when it is due.
+		// This edge passes the message to the interior router, which sends a copy back when the delay ends.
 		m.plan = copyNever
 	case !early:
 		// The delay has already ended, so the copies are made now.
 	case admission.Kind == store.Direct && mgr.store.EndToEnd(name): // r.endToEnd belongs to the reader goroutine
 		return refuse("its policy (settlement) makes the publisher wait for a subscriber's outcome")
 	case !r.address.HasSubscriber(m.Delivery) && !r.address.HasQueue(), admission.Queue && !r.address.Targets().HasWildcards():
-		// The message would wait for no receiver. A temporary queue counts as one. Of a queue's message, only wildcard
-		// subscribers get copies.
+		// No receiver would get a copy, so the message need not be kept. A temporary queue counts as a receiver. If the address
+		// is a stored queue, only wildcard subscribers get copies.
 		m.plan = copyNever
 	case !m.IsStream() && r.p.memory.Delayed.Fits(delayedSize(m.Delivery)) && !r.p.memory.IsFull():
 		m.plan = copyLater
@@ -73,7 +73,7 @@ type delayedMessages struct {
 
 	mu    sync.Mutex
 	heap  delayedHeap
-	count uint64 // of all messages ever added
+	count uint64 // messages ever added
 }
 
 type delayedMessage struct {
@@ -106,14 +106,14 @@ func delayedSize(d *delivery.Delivery) int64 {
 // maxDelay keeps a delay within the range of a time.Duration.
 const maxDelay = 100 * 365 * 24 * time.Hour
 
-// add keeps a presettled copy of m until its delay ends, and counts that as an accepted copy of m.
+// add keeps a presettled copy of m until the delay ends. The copy counts as accepted.
 func (q *delayedMessages) add(m *message, address string, publisher *buffer.UserMemory) {
 	delayed := delivery.NewLocal(nil, m.Envelope, m.Content.Share())
 	delayed.OnEnqueue = true
 	delayed.RetainBuffered(publisher.Budget)
-	delayed.Release() // the distributor's reference is now the buffered one
+	delayed.Release() // the buffered reference replaces the distributor's
 	now := time.Now().UnixMilli()
-	due := now + 1 + min(m.delay.Remaining(now), maxDelay.Milliseconds()) // now is rounded down
+	due := now + 1 + min(m.delay.Remaining(now), maxDelay.Milliseconds()) // add 1 ms, because now is rounded down
 	a := q.table.Acquire(address)
 	q.mu.Lock()
 	q.count++
@@ -124,7 +124,7 @@ func (q *delayedMessages) add(m *message, address string, publisher *buffer.User
 	m.Record(delivery.Accepted, nil)
 }
 
-// take removes the first message if it is due at now. Otherwise it returns how long to wait.
+// take removes and returns the first message if that message is due at now. Otherwise take returns how long to wait.
 func (q *delayedMessages) take(now time.Time) (next delayedMessage, wait time.Duration) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -140,7 +140,7 @@ func (q *delayedMessages) take(now time.Time) (next delayedMessage, wait time.Du
 	return next, 0
 }
 
-// run gives each message to the subscribers that its address has when it is due, until ctx is done.
+// run distributes each message when the delay ends, to the subscribers that exist at that time. It returns when ctx is done.
 func (q *delayedMessages) run(ctx context.Context) {
 	for ctx.Err() == nil {
 		next, wait := q.take(time.Now())
@@ -157,7 +157,7 @@ func (q *delayedMessages) run(ctx context.Context) {
 	}
 }
 
-// dropUser frees the messages of one publisher, or of all if publisher is nil.
+// dropUser frees the delayed messages of one user, or of all users if publisher is nil.
 func (q *delayedMessages) dropUser(publisher *buffer.UserMemory) {
 	var waiting, others delayedHeap
 	q.mu.Lock()
@@ -181,8 +181,8 @@ func (q *delayedMessages) dropUser(publisher *buffer.UserMemory) {
 	}
 }
 
-// UsersChanged drops the delayed copies that removed users have left for non-durable subscribers. Their other messages
-// end with their connections, or belong to the receivers.
+// UsersChanged drops the delayed copies that removed users have left for non-durable subscribers. A removed user's other messages
+// end with the user's connections, or already belong to the receivers.
 func (mgr *Manager) UsersChanged() {
 	state := mgr.cfg.Guard.State()
 	if state == nil {

@@ -7,19 +7,20 @@ import (
 	"time"
 )
 
-// A router remembers the addresses whose messages had no receiver or were refused, so that an operator can find a
-// misspelled address or a faulty publisher after the publisher has gone.
+// A router remembers the addresses whose messages had no receiver or were refused, so that an operator can find a misspelled
+// address or a faulty publisher after the publisher has gone.
 //
-// Clients can invent any number of addresses, so each user has a fixed amount of memory. When that is full, the user's least
-// recently used address is forgotten. One bound for all users was rejected, because one user could then erase the entries of
-// the others. Only administrators add users, and all clients without a login count as one.
+// Clients can invent any number of addresses, so each user has a fixed amount of memory. When that memory is full, the user's
+// least recently used address is evicted. With a single bound for all users, one user could evict the entries of the others. The
+// number of users is bounded too, because only administrators add users, and all clients without a login count as one user.
 
 const (
 	// discardUserBytes bounds the entries of one user: about 100 with ordinary names, or 24 with the longest.
 	discardUserBytes = 32 << 10
 	// maxContainerID is how many bytes of a container ID are kept.
 	maxContainerID = 96
-	// maxReason is how many bytes of a reason are kept. Reasons are not counted in discardUserBytes, and at most double it.
+	// maxReason is how many bytes of a reason are kept. Reasons do not count toward discardUserBytes, and at most double a user's
+	// memory.
 	maxReason = 300
 	// discardOverhead estimates the bytes of an entry without its address and reason.
 	discardOverhead = 224 + maxContainerID
@@ -31,8 +32,8 @@ const (
 type DiscardEntry struct {
 	User        string
 	Address     string
-	ContainerID string // of the last publisher; a long one is cut off
-	Reason      string // why the last message was refused; a long one is cut off
+	ContainerID string // of the last publisher; truncated to maxContainerID
+	Reason      string // why the last message was refused; truncated to maxReason
 	Messages    uint64
 	First, Last time.Time
 }
@@ -40,7 +41,7 @@ type DiscardEntry struct {
 // DiscardLog holds the entries of one router. The zero value is empty. It is safe for concurrent use, and takes no other lock.
 type DiscardLog struct {
 	mu    sync.Mutex
-	users map[string]*discardsOfUser // each has at least one entry
+	users map[string]*discardsOfUser // each user has at least one entry
 }
 
 type discardsOfUser struct {
@@ -61,7 +62,7 @@ func (l *DiscardLog) Add(user, address, containerID, reason string, now time.Tim
 		entry.First = now
 	}
 	if entry.ContainerID != containerID {
-		entry.ContainerID = strings.Clone(containerID) // or it would keep the whole ID in memory
+		entry.ContainerID = strings.Clone(containerID) // a substring would keep the whole ID in memory
 	}
 	if entry.Reason != reason {
 		entry.Reason = strings.Clone(reason)
@@ -82,7 +83,7 @@ func (l *DiscardLog) userLocked(name string) *discardsOfUser {
 	return u
 }
 
-// use returns the entry of an address, which it creates if necessary, and makes it the most recently used.
+// use finds or creates the entry of an address, and marks the entry as the most recently used.
 func (u *discardsOfUser) use(address string) *DiscardEntry {
 	if element := u.byAddress[address]; element != nil {
 		u.entries.MoveToBack(element)
@@ -103,7 +104,7 @@ func (u *discardsOfUser) forgetOldest() {
 	u.bytes -= discardOverhead + len(entry.Address)
 }
 
-// Expire forgets the entries that have had no message for a day. This also frees those of removed users.
+// Expire removes the entries that have had no message for a day. This also frees the entries of removed users.
 func (l *DiscardLog) Expire(now time.Time) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

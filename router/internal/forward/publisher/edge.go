@@ -14,8 +14,8 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// edgeDedupWindow is the deduplication window for an edge's sequence numbers. An edge resends within seconds, and at
-// most as many messages as its links may have outstanding.
+// edgeDedupWindow is the deduplication window for an edge's sequence numbers. The window is sufficient because an edge resends
+// within seconds, and resends only the messages that were outstanding on its links.
 var edgeDedupWindow = store.DedupWindow{Millis: 120_000, Messages: 20_000}
 
 // edgeLink is the additional state of a publisher that is an edge router's link. Package wire describes the
@@ -32,7 +32,7 @@ type edgeLink struct {
 	user     string
 }
 
-// EdgeConn is the connection of an edge router, as seen by the publishers on it.
+// EdgeConn is the connection of an edge router, as seen by that connection's publishers.
 type EdgeConn interface {
 	// Link returns the link to the edge's clients.
 	Link() *neighbor.Link
@@ -42,7 +42,7 @@ type EdgeConn interface {
 	// that those links share.
 	AddPublisher(address string) *atomic.Uint32
 	RemovePublisher(address string)
-	// ReportAdmission sends the store's admission for an address to the edge, if it has changed.
+	// ReportAdmission sends the store's admission for an address to the edge, if the admission has changed.
 	ReportAdmission(address string, a store.Admission)
 }
 
@@ -53,12 +53,12 @@ func (e *edgeLink) attached(link *endpoint.Receiver, address string) {
 	if address != "" {
 		e.reported = e.conn.AddPublisher(address)
 	}
-	e.reported.Store(uint32(store.Wait)) // the edge may be waiting for a status
+	e.reported.Store(uint32(store.Wait)) // force a report, because the edge may be waiting for a status
 	producer, _ := properties[wire.PropEdgeProducer].([]byte)
 	copy(e.producer[:], producer)
 	e.resentUpTo, _ = properties[wire.PropEdgeResent].(uint64)
 	if head, ok := properties[wire.PropEdgeLarge].(uint64); ok {
-		// The edge passes on any number of unfinished messages without holding them. They must not pile up here (G15).
+		// The edge forwards any number of unfinished messages without buffering. Such messages must not pile up here (G15).
 		e.large = true
 		link.SetStreamHead(head)
 	}
@@ -86,7 +86,8 @@ func (p *Publisher) readTag(m *message, s *amqp.Sections, tag []byte) error {
 		m.expects = store.QueueType
 		m.noCreate = true
 	}
-	// An edge makes no copies of a queue's message, so its wildcard subscribers need one from here (route.distribute).
+	// An edge makes no copies of a queue's message, so the edge's wildcard subscribers need a copy from this router
+	// (route.distribute).
 	if !m.toQueue() {
 		m.exclude = e.conn.Link() // the edge has already served its own clients
 	}
@@ -109,15 +110,15 @@ func (p *Publisher) readTag(m *message, s *amqp.Sections, tag []byte) error {
 		m.key = &store.DedupKey{Producer: e.producer, Window: edgeDedupWindow}
 		binary.BigEndian.PutUint64(m.key.ID[8:], number)
 		if e.large {
-			m.key.ID[0] = 1 // not a sequence number: a large message has its own link, and is never resent
+			m.key.ID[0] = 1 // Mark the ID as not a sequence number: a large message has a separate link, and is never resent.
 		}
 	}
-	// The edge has wrapped the message if its format is not the standard one (wire.FormatAMQP).
+	// The edge has wrapped any message whose format is not wire.FormatAMQP.
 	return m.Content.Unwrap(s, e.large)
 }
 
-// outcomeForEdge returns the state to send to the edge. The edge merges it with the outcomes of its own subscribers, so the
-// state distinguishes "no receiver" (nil) and a subscriber's rejection from the store's.
+// outcomeForEdge returns the state to send to the edge. The edge merges that state with the outcomes of local subscribers, so the
+// state distinguishes "no receiver" (nil), a subscriber's rejection and the store's rejection.
 func outcomeForEdge(m *message, result *delivery.Result) amqp.DeliveryState {
 	state, kind := result.State(), result.Kind
 	switch {
@@ -126,11 +127,11 @@ func outcomeForEdge(m *message, result *delivery.Result) amqp.DeliveryState {
 	case kind == delivery.NoReceiver:
 		return nil
 	case result.Buffered:
-		// No subscriber has taken the message, so the edge continues to pace it for its own subscribers.
+		// No subscriber has taken the message, so the edge continues pacing for local subscribers.
 		return wire.StateBuffered
 	case kind == delivery.Rejected && !result.Decided:
-		// A rejection by the store, or before any copy is made, is final. This one concerns only the direct copies: a
-		// subscriber has rejected its copy or cannot take its size, or route.settle has applied noQuorum.
+		// A rejection by the store, or before any copy is made, is final. This rejection concerns only the direct copies: a
+		// subscriber has rejected a copy, the copy is too large for a subscriber, or route.settle has applied message.noQuorum.
 		return markBySubscriber(state)
 	}
 	return state
@@ -150,10 +151,11 @@ func markBySubscriber(state amqp.DeliveryState) amqp.DeliveryState {
 	return amqp.Rejected{Error: &rejection}
 }
 
-// reportAdmission sends the store's admission for an address to the edge if it may have changed. Publisher.mu must be held.
+// reportAdmission sends the store's admission for an address to the edge if the admission may have changed. Publisher.mu must be
+// held.
 func (e *edgeLink) reportAdmission(address string, a store.Admission) {
 	if a.MissingQueue {
-		a.Kind = store.Durable // only a message creates the queue, and the edge may send none until it has a status
+		a.Kind = store.Durable // Only a message creates the queue, and the edge may send no message before getting a status.
 	}
 	unchanged := uint32(a.Kind) == e.reported.Load() && a.Kind != store.Reject
 	if unchanged || a.Kind == store.Wait {

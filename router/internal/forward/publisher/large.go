@@ -10,10 +10,11 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 )
 
-// A message larger than MaxInline goes to the store in two parts: a head with every section that the store must read,
-// and a tail that the store reads at its own pace while it arrives. The store delivers it in the same two parts.
+// A message larger than delivery.MaxInline (1 MiB) goes to the store in two pieces. The head has every section that the store
+// must parse. The store reads the tail at its own pace, while the tail is still arriving. The store delivers the message in the
+// same two pieces.
 
-// storeBuffer is how many bytes a streamed message may arrive ahead of the store, which also has buffers of its own.
+// storeBuffer is how many bytes of a streamed message may be buffered ahead of the store, in addition to the store's own buffers.
 const storeBuffer = 256 << 10
 
 // receivedSize returns how many bytes of the message have arrived. The caller must hold a reference.
@@ -39,7 +40,7 @@ func (r *route) storeLarge(m *message, b *endpoint.Batch) {
 	r.p.memory.Charge(r.largeHead)
 	r.p.mu.Unlock()
 	tail := m.tailFrom(from)
-	if aborted := m.Origin() == nil; aborted || tail == nil { // aborted while it waited for admission
+	if aborted := m.Origin() == nil; aborted || tail == nil { // aborted while waiting for admission
 		if tail != nil {
 			tail.Close()
 		}
@@ -57,7 +58,8 @@ func (r *route) storeLarge(m *message, b *endpoint.Batch) {
 	r.p.manager.store.Publish(publish)
 }
 
-// tailFrom returns the message from an offset on, or nil if it was aborted. The caller must hold a reference.
+// tailFrom returns the bytes of the message that start at the offset from, or nil if the message was aborted. The caller must
+// hold a reference.
 func (m *message) tailFrom(from int) store.Tail {
 	if !m.IsStream() {
 		m.Retain()
@@ -98,7 +100,7 @@ func (r *route) largeDone(m *message) {
 	p := r.p
 	p.mu.Lock()
 	blocked := false
-	// An aborted message can get here from both message.aborted and the store's receipt, and only the first call counts.
+	// For an aborted message, both message.aborted and message.Done may call largeDone. Only the first call counts.
 	if r.large == m {
 		r.large = nil
 		p.memory.Release(r.largeHead)

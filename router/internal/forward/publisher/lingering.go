@@ -4,18 +4,18 @@ import "github.com/posthouse/posthouse/router/common/account"
 
 // Messages that outlive their publisher (G15).
 //
-// A Delivery refers to its publisher, and so keeps a link, a session and a connection in memory. Those can be thousands of
+// A Delivery refers to its publisher, and so keeps a link, a session and a connection in memory. That state can be thousands of
 // times larger than the message, and a receiver decides how long the Delivery exists. So:
+//   - A delivery drops these references after reporting the final result.
+//   - A publisher whose link is gone "lingers" while any delivery still refers to the publisher, and stays charged to the user.
 //
-//   - A delivery drops these references as soon as it has nothing more to report.
-//   - Until all its deliveries have done so, a departed publisher stays charged to its user.
-//
-// Tick polls the departed publishers. Counting each publisher's deliveries instead would slow down every message.
+// Manager.Tick polls the lingering publishers, because counting each publisher's deliveries would slow down every message.
 
 // lingeringOverhead estimates the bytes of a Publisher with its route.
 const lingeringOverhead = 3 << 10
 
-// releaseOrLinger ends the charges for a link that is gone, or leaves that to sweepLingering.
+// releaseOrLinger releases the memory charges of a link that is gone. If deliveries still refer to p, sweepLingering does so
+// later.
 func (p *Publisher) releaseOrLinger() {
 	if !p.isReferenced() {
 		p.link.Unpin()
@@ -35,7 +35,7 @@ func (mgr *Manager) sweepLingering() {
 	}
 }
 
-// isReferenced reports whether a delivery that may last for long refers to a departed publisher.
+// isReferenced reports whether a potentially long-lived delivery still refers to p, whose link is gone.
 func (p *Publisher) isReferenced() bool {
 	p.mu.Lock()
 	// After this, an anonymous link has only the routes with outstanding messages.

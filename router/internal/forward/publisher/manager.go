@@ -1,8 +1,9 @@
 // Package publisher serves the links on which clients and edges publish.
 //
-// A [Publisher] checks each message, and passes it to its route for the message's address. The route asks the store for admission,
-// and keeps the message while it must wait. It then gives the message to the store and to the address table. The result comes back
-// through the message, which is the origin of its delivery, and returns a credit to the link.
+// A [Publisher] checks each message, and passes the message to a route, which carries one publisher's messages to one address.
+// The route asks the store for admission (permission to proceed), and queues the message while the store says to wait. The route
+// then gives the message to the store and to the address table. The result comes back through message.Settle, which answers the
+// sender and returns a credit to the link.
 package publisher
 
 import (
@@ -30,13 +31,13 @@ type Config struct {
 	Node string // this router
 	// LinkCredit is how many messages a publisher may have without an outcome.
 	LinkCredit int
-	// SubscriberWindow also bounds a publisher's paced bytes, and how long it may pause within a stream.
+	// SubscriberWindow also bounds a publisher's paced bytes, and how long a publisher may pause within a stream.
 	SubscriberWindow buffer.Window
 
 	Table       *table.Table
 	Temporaries *temporary.Registry
 	Budget      *endpoint.Budget
-	Memory      *buffer.MemoryMonitor // of Budget
+	Memory      *buffer.MemoryMonitor // monitors Budget
 	Copies      *delivery.Metrics
 	Guard       *auth.Guard
 	Logger      *slog.Logger
@@ -45,7 +46,7 @@ type Config struct {
 
 // Uplink is what the publishers of an edge router need from the uplink beyond store.Store.
 type Uplink interface {
-	// Abandon reports that the publisher of a message has settled it before it had an outcome.
+	// Abandon reports that the publisher has settled a message before the message had an outcome.
 	Abandon(address, user string, receipt store.Receipt, how delivery.Abandonment)
 	// IsAnycast reports whether an address is Closest or Balanced, which the uplink's Distribution reports as Queue.
 	IsAnycast(address string) bool
@@ -55,17 +56,18 @@ type Uplink interface {
 	IsDisconnection(err *amqp.Error) bool
 	// RequestStatus asks the interior router whether an address is durable, and does not wait for the answer.
 	RequestStatus(address string)
-	// WasDirect reports whether the interior router's answer, when the edge lost it, was that the address is not durable.
+	// WasDirect reports whether the interior router's last answer before the edge was disconnected was that the address is not
+	// durable.
 	WasDirect(address string) bool
-	// PublishesTo reports whether the uplink has a link for a user's messages to address, or is attaching one.
+	// PublishesTo reports whether the uplink has, or is attaching, a link for a user's messages to address.
 	PublishesTo(address, user string) bool
 }
 
-// Manager is what the publishers of one router share. Call SetStore before anything else.
+// Manager holds the state that all publishers of one router share. Call SetStore before anything else.
 type Manager struct {
-	// Unrouted remembers where the messages without a receiver were sent.
+	// Unrouted records the addresses of messages that had no receiver.
 	Unrouted DiscardLog
-	// Refused remembers where refused messages were sent, and why they were refused.
+	// Refused records the addresses of refused messages, and the reasons.
 	Refused DiscardLog
 
 	cfg     Config
@@ -118,11 +120,12 @@ func (mgr *Manager) PolicyChanged() {
 	if !mgr.cfg.Table.Redistribute() {
 		return
 	}
-	// A publisher's credit depends on the consumers of its address's balancer, which may be new or gone.
+	// A publisher's credit depends on the consumers of the address's balancer, and the new policy may have added or removed that
+	// balancer.
 	for _, p := range mgr.publishers.List() {
 		p.watch(true)
 		if !mgr.publishers.Contains(p) {
-			p.watch(false) // it has closed meanwhile, perhaps before the line above
+			p.watch(false) // p has closed meanwhile, perhaps before watch(true)
 		}
 		p.UpdateCredit()
 	}

@@ -15,10 +15,11 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/neighbor"
 )
 
-// message is a published message, with what only its publisher needs to know about it. It is the delivery.Origin of its delivery
-// and the store.Receipt of its publish, so it is unreachable once both have reported.
+// message is a Delivery plus the state that only the Publisher needs. A message is the delivery.Origin of the Delivery and the
+// store.Receipt of the publish, so it becomes unreachable once both have reported.
 //
-// The connection's reader fills it in. While it waits for admission, Publisher.mu guards it. Then it belongs to its distributor.
+// The connection's reader goroutine fills in the fields. Publisher.mu guards a message that waits for admission. Afterward the
+// distributor owns the message.
 type message struct {
 	*delivery.Delivery
 	publisher *Publisher
@@ -26,36 +27,36 @@ type message struct {
 	released  atomic.Bool // see release
 	route     *route      // nil until the address is known and permitted
 
-	refusedAddress string // of a message that an anonymous link refuses before it has a route; see Refuse
+	refusedAddress string // set if an anonymous link refuses the message before routing; see Refuse
 
 	// How the sender is answered.
 	ref          endpoint.DeliveryRef
-	posting      *Posting // its transaction, until the sender has the presumptive outcome; may be nil
+	posting      *Posting // the transaction, until the sender has the presumptive outcome; may be nil
 	tag          []byte   // kept only for a presettled message on an anonymous link
 	arrived      int64    // in Manager.ticks
 	settleSecond bool     // the link uses receiver settle mode second
 	posted       bool     // a transaction has answered the sender
 
-	// What the sender has said.
-	user     string // also if it is connected to an edge
+	// What the sender has stated about the message.
+	user     string // the publishing user, even if connected to an edge
 	client   selector.ClientHash
 	key      *store.DedupKey // may be nil
 	origin   *model.Origin   // nil unless another cluster forwards the message
 	delay    amqp.Delay
-	expects  store.AddressType // admitted replaces it
-	resent   bool              // an edge has sent it before, so direct subscribers may already have it
+	expects  store.AddressType // overwritten by message.admitted
+	resent   bool              // resent by an edge, so direct subscribers may already have a copy
 	noCreate bool              // the user may not auto-create a queue
 
 	// What the route has decided.
 	wait           store.OutageWait
 	plan           copyPlan
-	atUplink       bool           // it counts against uplinkWindow
+	atUplink       bool           // counts against uplinkWindow
 	storedInParts  bool           // see route.storeLarge
-	storedByCommit bool           // its transaction gives it to the store
-	passedThrough  bool           // the reader has distributed it, and the store does not get it; only the reader uses this
+	storedByCommit bool           // passed to the store by the transaction's commit
+	passedThrough  bool           // distributed by the reader, and not stored; only the reader uses this field
 	exclude        *neighbor.Link // see table.Source
-	noQuorum       *amqp.Error    // rejects the message if no subscriber gets it
-	blockedAt      time.Time      // when it began to wait for admission
+	noQuorum       *amqp.Error    // the rejection to send if no subscriber gets the message
+	blockedAt      time.Time      // when the wait for admission began
 }
 
 var messagePool = sync.Pool{New: func() any { return new(message) }}
@@ -81,7 +82,7 @@ func (p *Publisher) newMessage(in *endpoint.Delivery) *message {
 	return m
 }
 
-// endRead ends the reader's use of m. A message that has not waited anywhere is reused, like its delivery.
+// endRead ends the reader goroutine's use of m. If m has not waited anywhere, both m and the Delivery can be reused.
 func (m *message) endRead() {
 	d := m.Delivery
 	m.publisher.open.Add(d)
@@ -91,7 +92,8 @@ func (m *message) endRead() {
 	}
 }
 
-// release is called by the reader and by Settle, if they know of no other user of m. The second call frees m for reuse.
+// release is called once by the reader goroutine and once by Settle, each only if nothing else is known to use m. The second call
+// returns m to the pool.
 func (m *message) release() {
 	if m.released.Swap(true) {
 		*m = message{}
@@ -99,13 +101,14 @@ func (m *message) release() {
 	}
 }
 
-// isRecent reports whether the message is less than 1.5 seconds old, so that its sender cannot have timed out waiting for the outcome.
+// isRecent reports whether the message is too young for the sender to have timed out waiting for the outcome. The threshold is 1
+// to 1.5 seconds, because age is measured in ticks.
 func (m *message) isRecent() bool {
 	const recentTicks = 3
 	return m.publisher.manager.ticks.Load()-m.arrived < recentTicks
 }
 
-// toQueue reports whether the publisher expects a queue or, once the message is admitted, whether it goes to one.
+// toQueue reports whether the publisher expects a queue or, after admission, whether the message goes to a queue.
 func (m *message) toQueue() bool { return m.expects == store.QueueType }
 
 // admitted records whether the store has admitted the message to a queue.
@@ -123,8 +126,9 @@ func (m *message) rejectMalformed(err error, b *endpoint.Batch) {
 	m.Refuse(delivery.Rejected, delivery.ErrMalformed(err), b)
 }
 
-// skipPacingIfStored keeps non-durable subscribers from pacing a message that is about to be stored: the store takes it. An edge
-// passes every message to its store, the uplink, and learns from the result whether the message was taken.
+// skipPacingIfStored keeps non-durable subscribers from pacing a message that is about to be stored, because a stored message
+// counts as taken. An edge is the exception: an edge passes every message to its store, the uplink, and learns only from the
+// result whether the message was taken.
 func (m *message) skipPacingIfStored() {
 	if m.publisher.manager.uplink == nil && !m.IsStream() {
 		m.SkipPacing()

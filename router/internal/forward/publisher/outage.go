@@ -16,35 +16,38 @@ import (
 	"github.com/posthouse/posthouse/router/internal/naming"
 )
 
-// An outage is back-pressure (G16).
+// Publishers see an outage as backpressure (G16).
 //
-// To a client, rejected means that the message is invalid (3.4.3), and many discard it. Many also stop for good when a link ends
-// with an error. The one failure that they all recover from is a restart. So:
+// To a client, rejected means that the message is invalid (3.4.3), and many clients discard the message. Many also stop
+// permanently when a link ends with an error. The only failure that all clients recover from is a restart. So:
+//  1. If the store cannot take a message because of an outage, the message waits in the route and keeps its credit
+//     (holdForOutage).
+//  2. If the message cannot wait, the router sends no outcome, and closes the connection as in a restart
+//     (closesInsteadOfRejecting).
 //
-//  1. A message that the store cannot take because of an outage waits in its route, and keeps its credit (holdForOutage).
-//  2. If it cannot wait, its connection is closed as in a restart, and it gets no outcome (closesInsteadOfRejecting).
+// A message cannot wait if the store took the message before detecting the outage and then fails it, because a retry could let
+// later messages overtake (G3). Nor can a message wait if waiting messages use too much memory (boundHeldMessages). For example,
+// with 384 MiB of message memory, the router starts closing connections when more than 128 MiB wait for a long outage to end.
 //
-// A message cannot wait if the store had taken it before the outage showed and then fails it, or if waiting messages use too much
-// memory (boundHeldMessages). Giving it to the store a second time could let later messages overtake it (G3).
+// Some clients do not resend after such a close, so the router takes as few messages from these clients as possible
+// (PauseCredit).
 //
-// Some clients do not resend after such a close, so the router takes as few of their messages as it can (PauseCredit).
-//
-// An edge passes each message's store.OutageWait to its interior router. That router does reject a message that cannot wait, and
-// the edge closes the connection of the one client.
+// An edge passes each message's store.OutageWait to the interior router. The interior router does reject a message that cannot
+// wait, and the edge then closes only the affected client's connection.
 
-// outageDivisor gives the part of the message memory that messages may hold through an outage. It stays below the level at which
-// consumers are slowed down, whose acknowledgements may be what ends the outage.
+// outageDivisor limits the messages that wait through an outage to a third of the message memory. That is below the level at
+// which consumers are slowed down, because consumers' acknowledgments may be what ends the outage.
 const outageDivisor = 3
 
-// linkOutage is how a publisher's link deals with outages.
+// linkOutage is the outage policy and state of a publisher's link.
 type linkOutage struct {
 	waits             bool        // see Options.WaitsInOutage
 	creditIsRevocable bool        // see Options.CreditIsRevocable
-	lackedQuorum      atomic.Bool // one of the link's messages was rejected for lack of a quorum
+	lackedQuorum      atomic.Bool // a message of the link was rejected for lack of a quorum
 	closeOnce         sync.Once   // see closeConnection
 }
 
-// noteLackOfQuorum records a rejection if its reason is that this router cannot reach a quorum. err can be nil.
+// noteLackOfQuorum sets lackedQuorum if the rejection err says that this router cannot reach a quorum. err may be nil.
 func (o *linkOutage) noteLackOfQuorum(err *amqp.Error) {
 	if err == nil {
 		return
@@ -54,7 +57,7 @@ func (o *linkOutage) noteLackOfQuorum(err *amqp.Error) {
 	}
 }
 
-// routeOutage is the outage that a route's messages have met. The zero value means none.
+// routeOutage is the outage that currently affects a route's messages. The zero value means no outage.
 type routeOutage struct {
 	err      *amqp.Error
 	began    time.Time
@@ -63,7 +66,7 @@ type routeOutage struct {
 
 // observe records that the store has just refused a message with err.
 func (o *routeOutage) observe(err *amqp.Error, now time.Time) {
-	// An idle route does not see an outage end, so after a pause it assumes a new one.
+	// An idle route cannot observe the end of an outage, so a refusal after a long pause starts a new outage.
 	if now.Sub(o.lastSeen) > store.FailoverTime {
 		o.began = now
 	}
@@ -71,16 +74,18 @@ func (o *routeOutage) observe(err *amqp.Error, now time.Time) {
 	o.lastSeen = now
 }
 
-// outlastsFailover reports whether the outage is more than the loss of one node.
+// outlastsFailover reports whether the outage has lasted longer than the loss of one node would explain.
 func (o *routeOutage) outlastsFailover() bool { return o.lastSeen.Sub(o.began) >= store.FailoverTime }
 
-// mayPauseReads reports whether a publisher that fills the memory is slowed down at its connection, as for a busy store. That hides
-// a failover (G4). A longer pause would stop direct traffic (G9), and one at a full disk the acknowledgements that free it.
+// mayPauseReads reports whether the router may stop reading the connection of a publisher that fills the memory, as for a busy
+// store. A short pause hides a failover (G4). A longer pause would stop direct traffic (G9), and a pause because of a full disk
+// would stop the acknowledgments that free the disk.
 func (o *routeOutage) mayPauseReads() bool {
 	return o.err == nil || (!o.outlastsFailover() && o.err.Info["reason"] != model.ReasonDisk.String())
 }
 
-// policyWait returns how long the route's unsettled messages wait, unless they come from an edge or belong to a transaction.
+// policyWait returns how long the route's unsettled messages wait during an outage. The result does not apply to messages from an
+// edge or in a transaction.
 func (r *route) policyWait() store.OutageWait {
 	st, address := r.p.manager.store, r.address.Name
 	neverStored := !r.typed || st.Brokered(address) != ""
@@ -88,18 +93,18 @@ func (r *route) policyWait() store.OutageWait {
 	case !r.p.outage.waits || neverStored || st.RejectsInOutage(address):
 		return store.NoWait
 	case r.p.relay != nil:
-		// The link's credit also serves other addresses, which may need no store (G9).
+		// The credit of an anonymous link also serves other addresses, which may need no store (G9).
 		return store.WaitForFailover
 	}
 	return store.WaitForRecovery
 }
 
-// holdForOutage reports whether m must wait, whatever its admission says. p.mu is held.
+// holdForOutage reports whether m must wait for an outage to end, regardless of the admission a. p.mu is held.
 func (r *route) holdForOutage(m *message, a store.Admission) bool {
 	// If no known subscription needs the message, the rules for partitions apply (admitPartitioned).
 	goesDirect := a.Kind == store.Direct && !r.awaitsUplink(m, a)
 	if goesDirect && r.p.manager.uplink == nil {
-		m.wait = store.NoWait // at an edge it may yet miss its subscriber; see closesInsteadOfRejecting
+		m.wait = store.NoWait // An edge keeps m.wait, because m may still fail to reach a subscriber there; see closesInsteadOfRejecting.
 	}
 	if goesDirect || !store.IsOutage(a.Err) {
 		r.outage = routeOutage{}
@@ -115,35 +120,35 @@ func (r *route) holdForOutage(m *message, a store.Admission) bool {
 	return m.wait != store.NoWait
 }
 
-// awaitsUplink reports whether a direct message waits at a disconnected edge, instead of being rejected for lack of a
-// subscriber. An edge knows only the addresses that its clients have used, so any other may well be stored.
-// Manager.Tick notices a new subscriber.
+// awaitsUplink reports whether a direct message waits at a disconnected edge, instead of being rejected for lack of a subscriber.
+// An edge knows only the addresses that local clients have used, so any other address may be a stored address. Manager.Tick
+// retries the message, and so notices a new subscriber.
 func (r *route) awaitsUplink(m *message, a store.Admission) bool {
 	return r.mayAwaitUplink(m, a) && !r.address.HasSubscriber(m.Delivery) && !r.skipsUnselected(m, a)
 }
 
-// skipsUnselected reports whether a disconnected edge settles a message although none of its local subscribers selects it.
-// Waiting would hold up the later messages that they do select (G9).
+// skipsUnselected reports whether a disconnected edge settles a message that matches no local subscriber's selector. Waiting
+// would block the later messages that do match (G9).
 func (r *route) skipsUnselected(m *message, a store.Admission) bool {
 	isUnselected := func() bool { return r.address.HasSubscriber(nil) && !r.address.HasSubscriber(m.Delivery) }
 	return r.mayAwaitUplink(m, a) && r.maySkip(m) && isUnselected()
 }
 
-// maySkip reports whether a disconnected edge knows enough to settle m although no one has received it.
+// maySkip reports whether a disconnected edge knows enough to settle m although nobody has received m.
 func (r *route) maySkip(m *message) bool {
 	mgr := r.p.manager
 	switch {
 	case mgr.uplink.WasDirect(r.address.Name):
 		return true // the interior router has said that the address is not stored
 	case m.expects != store.TopicType:
-		return false // it may be for a queue, and then no one would ever get it
+		return false // m may be for a queue, and would then be lost
 	}
 	// The outcome released would tell the publisher that nothing subscribes, which the edge cannot know.
 	return mgr.store.Unrouted(r.address.Name) == store.UnroutedAccept
 }
 
-// skipsUnsentAtUplink is like skipsUnselected, for a message that the uplink took before it noticed its loss, and has never sent.
-// The uplink has counted it for the gaps, unless the address needs an interior router.
+// skipsUnsentAtUplink is like skipsUnselected, for a message that the uplink took before detecting the disconnection, and never
+// sent. The uplink has counted the message for the gap reports, unless the address needs an interior router.
 func (r *route) skipsUnsentAtUplink(m *message, result *delivery.Result) bool {
 	uplink := r.p.manager.uplink
 	isUnsentAtUplink := uplink != nil && result.Kind == delivery.Rejected && uplink.IsDisconnection(result.Err)
@@ -156,17 +161,18 @@ func (r *route) mayAwaitUplink(m *message, a store.Admission) bool {
 	return isDisconnectedEdge && waitsForRecovery(m)
 }
 
-// prepareForOutage is called for the route of a new link.
+// prepareForOutage prepares the route of a new link for a current or future outage.
 func (r *route) prepareForOutage() {
 	mgr := r.p.manager
 	switch {
 	case r.wait != store.WaitForRecovery:
 	case mgr.uplink != nil:
-		// Without its uplink, an edge lets a message bypass the store unless it knows that the address is stored. The
-		// first message may come only then.
+		// A disconnected edge lets a message bypass the store unless the address is known to be stored. Ask now, because the
+		// link's first message may arrive only after the uplink is lost.
 		mgr.uplink.RequestStatus(r.address.Name)
 	case mgr.store.PartitionedFor() > 0 && r.isStored():
-		// The link gets a single credit. With none, nothing would wait, and the client would never be sent to another node.
+		// The link gets a single credit rather than none. Without credit, no message would wait here, and the client would never
+		// be redirected to another node.
 		r.p.link.PauseCredit()
 	}
 }
@@ -179,17 +185,18 @@ func (r *route) isStored() bool {
 	return r.p.manager.store.Admit(r.address.Name).Kind != store.Direct
 }
 
-// closesInsteadOfRejecting reports whether the result of m is a rejection that its client must not see.
+// closesInsteadOfRejecting reports whether result is a rejection that the client must not see, so that the connection is closed
+// instead.
 func (r *route) closesInsteadOfRejecting(m *message, result *delivery.Result) bool {
 	if uplink := r.p.manager.uplink; uplink != nil && uplink.IsDisconnection(result.Err) {
-		// The edge has reached no one with the message, and cannot tell whether its address is stored.
+		// The edge has delivered the message to nobody, and cannot tell whether the address is stored.
 		return result.Kind == delivery.Rejected && waitsForRecovery(m)
 	}
 	byStore := result.Kind == delivery.Rejected && result.Decided // a subscriber can state any reason
 	return byStore && waitsForRecovery(m) && store.IsOutage(result.Err) && (m.toQueue() || r.isStored())
 }
 
-// closeConnection ends the wait of all messages on the publisher's connection.
+// closeConnection closes the publisher's connection, which ends the wait of all messages on that connection.
 func (p *Publisher) closeConnection(cause *amqp.Error) {
 	p.mu.Lock()
 	p.ended = true
@@ -198,7 +205,7 @@ func (p *Publisher) closeConnection(cause *amqp.Error) {
 	p.outage.closeOnce.Do(func() { p.manager.CloseForOutage(p.link.Conn(), cause) })
 }
 
-// CloseForOutage closes a client's connection with amqp:connection:forced, because its requests can wait no longer.
+// CloseForOutage closes a client's connection with amqp:connection:forced, because the client's requests can wait no longer.
 func (mgr *Manager) CloseForOutage(c *endpoint.Conn, cause *amqp.Error) {
 	mgr.cfg.Logger.Warn("closing a connection that cannot wait for the end of an outage",
 		"user", naming.UserOf(c), "remote", c.NetConn().RemoteAddr().String(), "cause", cause.Description)
@@ -207,7 +214,7 @@ func (mgr *Manager) CloseForOutage(c *endpoint.Conn, cause *amqp.Error) {
 	c.Close(err)
 }
 
-// WaitsForRecovery reports whether a message of the link waits for an outage to end, without a timeout of its own.
+// WaitsForRecovery reports whether a message of the link is waiting, without a timeout, for an outage to end.
 func (p *Publisher) WaitsForRecovery() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -223,8 +230,8 @@ type heldMessages struct {
 	bytes  int64
 }
 
-// boundHeldMessages keeps the messages that wait for a long outage within their part of the memory. It ends the wait of the largest
-// connections of the user who holds the most (G15).
+// boundHeldMessages keeps the messages that wait for a long outage within the bound of outageDivisor. It closes connections until
+// the rest fit, starting with the largest connection of the user who holds the most (G15).
 func (mgr *Manager) boundHeldMessages(now time.Time) {
 	var total int64
 	byUser := map[*endpoint.Budget]int64{}
@@ -234,7 +241,8 @@ func (mgr *Manager) boundHeldMessages(now time.Time) {
 		if bytes == 0 {
 			continue
 		}
-		// Only the first message of a route is offered to the store, so the store's timeouts do not reach these.
+		// Only the first message of a route is offered to the store, so the store's timeouts do not apply to the later messages.
+		// Reject the overdue messages here instead.
 		isOverdue := func(m *message) bool { return !waitsForRecovery(m) && now.Sub(m.blockedAt) >= store.FailoverTime }
 		r.refuseBlocked(delivery.Rejected, cause, isOverdue)
 

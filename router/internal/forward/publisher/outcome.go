@@ -34,7 +34,7 @@ func (m *message) Settle(result delivery.Result, b *endpoint.Batch) {
 	}
 }
 
-// aborted returns the credit of a stream that its sender has aborted.
+// aborted returns the credit of a stream that the sender has aborted.
 func (m *message) aborted(b *endpoint.Batch) {
 	p := m.publisher
 	p.mu.Lock()
@@ -52,12 +52,13 @@ func (m *message) aborted(b *endpoint.Batch) {
 func (r *route) settle(m *message, result *delivery.Result, b *endpoint.Batch) {
 	rejectedByReceiver := result.Kind == delivery.Rejected && !result.Decided
 	if m.noQuorum != nil && result.Kind == delivery.NoReceiver {
-		// The message was admitted without a quorum only for a live subscriber, and none got it (admitPartitioned).
+		// Without a quorum, the message was admitted only because of a live subscriber, but no subscriber got a copy
+		// (admitPartitioned).
 		result.Kind = delivery.Rejected
 		result.Err = m.noQuorum
 	}
 	if r.p.sender.mergesOutcomes {
-		// The edge may have receivers of its own, so it decides whether the message is unrouted.
+		// The edge may have local receivers, so the edge decides whether the message is unrouted.
 		r.p.sendOutcome(m, outcomeForEdge(m, result), result.Kind, r.releaseSlot(), b)
 		return
 	}
@@ -87,7 +88,7 @@ func (r *route) settle(m *message, result *delivery.Result, b *endpoint.Batch) {
 	if _, isAccepted := state.(amqp.Accepted); isAccepted && kind == delivery.NoReceiver && r.p.sender.reportsDiscards {
 		state = wire.StateDiscarded
 	}
-	// A receiver's rejection is not recorded, because it is the application's answer and may quote the message.
+	// A receiver's rejection is not recorded, because the error comes from the application and may quote the message.
 	if _, err := delivery.KindOf(state); !rejectedByReceiver {
 		r.p.recordRefusal(r.address.Name, err)
 	}
@@ -105,11 +106,11 @@ func (p *Publisher) Settled(ref endpoint.DeliveryRef, state amqp.DeliveryState, 
 	}
 }
 
-// abandon handles a message that its sender has settled before it had an outcome.
+// abandon handles a message that the sender has settled before getting an outcome.
 func (m *message) abandon(how delivery.Abandonment, b *endpoint.Batch) {
 	p, r := m.publisher, m.route
-	// A client that settles an older message has timed out, which cancels it. There are two exceptions.
-	// A stream may be settled by its last transfer, long after it began. An edge has classified it already.
+	// A client that settles an older message has timed out, so the message counts as canceled. There are two exceptions: a stream
+	// may be settled by its last transfer, long after the first, and an edge has already classified the settlement.
 	if !m.IsStream() && !p.sender.mergesOutcomes && !m.isRecent() {
 		how = delivery.Canceled
 	}
@@ -124,14 +125,14 @@ func (m *message) abandon(how delivery.Abandonment, b *endpoint.Batch) {
 	if how != delivery.Canceled {
 		return
 	}
-	// A canceled message is discarded wherever it still waits: for an anycast consumer, or for admission.
+	// A canceled message is discarded if it still waits for an anycast consumer or for admission.
 	if x := r.address.Balancer(); x != nil {
 		x.Discard(m.Delivery, b)
 	}
 	r.refuseBlocked(delivery.Released, nil, func(other *message) bool { return other == m })
 }
 
-// sendOutcome sends the outcome of a message to the client. If refund is set, it also returns the message's credit.
+// sendOutcome sends the outcome of a message to the client. If refund is set, the message's credit is returned too.
 func (p *Publisher) sendOutcome(m *message, state amqp.DeliveryState, kind delivery.Kind, refund bool, b *endpoint.Batch) {
 	p.manager.metrics.outcomes[kind].Add(float64(m.Messages()))
 	if kind != delivery.Accepted {
@@ -143,11 +144,11 @@ func (p *Publisher) sendOutcome(m *message, state amqp.DeliveryState, kind deliv
 		sent = m.posting.outcome(state)
 	}
 	if !m.IsSettled() {
-		// In mode second the credit returns when the client settles, so awaitSettlement may take over the refund.
+		// In receiver settle mode second, the credit returns when the client settles, so awaitSettlement may defer the refund.
 		refund = (p.awaiting == nil || p.awaitSettlement(m, refund)) && refund
 		p.link.Settle(m.ref, sent, b)
 	}
-	// An edge's link serves all its clients, so one message must not end it.
+	// An edge's link serves all clients of the edge, so a single message must not end the link.
 	if kind == delivery.Rejected && !p.sender.sharesLink {
 		p.reportRoutingError(m, state)
 	}
@@ -156,8 +157,8 @@ func (p *Publisher) sendOutcome(m *message, state amqp.DeliveryState, kind deliv
 	}
 }
 
-// awaitSettlement records that a delivery on a link in mode second has its outcome. It returns true if no settlement by
-// the client is outstanding.
+// awaitSettlement records that a delivery on a link in receiver settle mode second has an outcome. It returns false if the client
+// has yet to settle, in which case clientSettled does the refund.
 func (p *Publisher) awaitSettlement(m *message, refund bool) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -170,10 +171,11 @@ func (p *Publisher) awaitSettlement(m *message, refund bool) bool {
 	return false
 }
 
-// clientSettled records that the client has settled a delivery. In mode second that returns its credit.
+// clientSettled records that the client has settled a delivery. In receiver settle mode second, that returns the delivery's
+// credit.
 func (p *Publisher) clientSettled(ref endpoint.DeliveryRef, b *endpoint.Batch) {
 	if p.awaiting == nil {
-		return // mode first
+		return // receiver settle mode first
 	}
 	p.mu.Lock()
 	refund, answered := p.awaiting[ref]
@@ -187,8 +189,8 @@ func (p *Publisher) clientSettled(ref endpoint.DeliveryRef, b *endpoint.Batch) {
 	}
 }
 
-// endUnknown ends the connection or the link because a message's outcome is unknown. AMQP has no such outcome, and any other
-// might be wrong.
+// endUnknown ends the connection or the link because a message's outcome is unknown. AMQP has no outcome for "unknown", and any
+// other outcome might be wrong.
 func (p *Publisher) endUnknown(address string) {
 	p.mu.Lock()
 	first := !p.ended
@@ -207,7 +209,7 @@ func (p *Publisher) endUnknown(address string) {
 	}
 }
 
-// countUnrouted records a message of a client that had no receiver.
+// countUnrouted records that a client's message had no receiver.
 func (r *route) countUnrouted() {
 	r.p.manager.metrics.unrouted.Inc()
 	address, _ := model.CutWaypointOutput(r.address.Name)

@@ -13,14 +13,14 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// The permissions that only a message reveals: its user-id, its address on an anonymous link or between routers, and whether it
-// would create a queue. A link itself is authorized when it attaches.
+// A link is authorized when it attaches. This file checks what depends on the individual message: the user-id, the address on an
+// anonymous link or between routers, and whether the message would create a queue.
 
 // publisherAccess holds a publisher's permissions. It is owned by the connection's reader goroutine.
 type publisherAccess struct {
 	actor       auth.Actor
 	permissions *auth.Permissions
-	userID      delivery.UserID // of permissions.User
+	userID      delivery.UserID // the ID of permissions.User
 	noCreate    bool            // the link's address may not be auto-created as a queue
 	mustDeclare bool            // see Options.MustDeclare
 	denials     DenialLog
@@ -34,7 +34,8 @@ func (p *Publisher) SetPermissions(permissions *auth.Permissions) {
 	p.access.noCreate = p.route != nil && permissions.Check(auth.CreateQueue, p.route.address.Name) != nil
 }
 
-// deny rejects a message. A presettled one has no outcome that could carry the error, so its link is ended instead.
+// deny rejects a message for lack of permission. A presettled message has no outcome that could carry the error, so the link is
+// ended instead.
 func (p *Publisher) deny(m *message, reason error, b *endpoint.Batch) {
 	err := p.access.denials.Deny(p.manager.cfg.Guard, p.access.actor, reason)
 	if m.IsSettled() && p.relay == nil && !p.sender.sharesLink { // for an anonymous link, see reportRoutingError
@@ -52,18 +53,19 @@ func CheckSend(p *auth.Permissions, address string) error {
 	return p.Check(auth.Send, address)
 }
 
-// ErrNoCreate returns the denial for a client that expects a queue which does not exist, and may not create it.
+// ErrNoCreate returns the denial for a client that expects a missing queue, and lacks the permission to create the queue.
 func ErrNoCreate(address string) error {
 	return fmt.Errorf("the queue %.200q does not exist, and creating it requires the create-queue permission there", address)
 }
 
-// ErrNotDeclared returns the refusal for a client that expects a queue which does not exist, and must declare it.
+// ErrNotDeclared returns the refusal for a client that expects a missing queue, and must declare the queue first.
 func ErrNotDeclared(address string) *amqp.Error {
 	return amqp.Errorf(amqp.ErrCondNotFound, "no queue %.200q; declare it first, or run `posthouse queue create`", address)
 }
 
-// CheckUserID returns an error if a message names a user (3.2.4) that its sender may not act as. s holds the sections of
-// a message in the standard format, or is nil. Most clients decode other formats too, so those are checked if they decode.
+// CheckUserID returns an error if a message names a user (3.2.4) that the sender may not act as. s holds the sections of a
+// message in the standard format, or is nil. Most clients decode other formats too, so a message in another format is checked as
+// far as it can be decoded.
 func CheckUserID(p *auth.Permissions, m *content.Message, s *amqp.Sections) error {
 	if p.Unlimited() {
 		return nil
@@ -74,7 +76,7 @@ func CheckUserID(p *auth.Permissions, m *content.Message, s *amqp.Sections) erro
 	return p.CheckUserID(s)
 }
 
-// DenialLog limits the audit records of one link to one per second. It is not safe for concurrent use.
+// DenialLog limits a link to one audit record per second. It is not safe for concurrent use.
 type DenialLog struct{ last time.Time }
 
 // Deny counts a denial, and returns the error for the sender.

@@ -15,14 +15,15 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/table"
 )
 
-// maxInlinePosting bounds the bytes that a transaction commits in one piece: its messages, without the tails of large ones.
+// maxInlinePosting bounds the bytes that a transaction commits in one piece. The tails of large messages do not count.
 const maxInlinePosting = 8 << 20
 
-// connectionShare divides the memory for transactions (buffer.PostingDivisor), so that one connection cannot make the
-// transactions of the others fail.
+// connectionShare limits a connection to a quarter of the memory for transactions (buffer.PostingDivisor), so that one connection
+// cannot make the transactions of other connections fail.
 const connectionShare = 4
 
-// MaxPostingBytes returns the bound on the messages of one transaction, and of all open transactions of one connection.
+// MaxPostingBytes returns the bound in bytes on the messages of one transaction, and of all open transactions of one connection.
+// With 384 MiB of message memory, transactions may use 128 MiB in total, and the bound is 32 MiB.
 func (mgr *Manager) MaxPostingBytes() int64 {
 	return max(mgr.cfg.Budget.Limit()/buffer.PostingDivisor/connectionShare, maxInlinePosting)
 }
@@ -30,22 +31,22 @@ func (mgr *Manager) MaxPostingBytes() int64 {
 // PostingAccount is the memory that the postings of one connection use. The zero value is ready to use.
 type PostingAccount struct{ charged atomic.Int64 }
 
-// Posting holds the messages of one transaction (4.4.1) until it ends.
+// Posting holds the messages of one transaction (4.4.1) until the transaction ends.
 //
-// A message gets the checks of any other publish when it arrives. Its publisher then gets the presumptive outcome and
-// the credit back. The store admits the messages only at the commit, because a subscription that is created in between
-// must get them (G2). Until then it is not known whether a message is stored at all, so a large one stays in memory too,
-// and the commit uploads it.
+// An arriving message is checked like any other publish. The publisher then gets the presumptive outcome, and the credit is
+// returned. The store admits the messages only at the commit, because a subscription that is created in the meantime must get the
+// messages (G2). Until the commit it is unknown whether a message will be stored at all, so even a large message stays in memory,
+// and is uploaded by the commit.
 //
-// A Posting belongs to the connection's reader goroutine until that passes it to the one that commits it.
+// The connection's reader goroutine owns a Posting, and then passes ownership to the goroutine that commits.
 type Posting struct {
 	manager     *Manager
 	memory      *buffer.UserMemory
 	account     *PostingAccount
 	id          []byte
 	messages    []posted
-	addresses   map[*table.Address]struct{} // acquired, because a link may close before the commit
-	bytes       int64                       // of the payloads
+	addresses   map[*table.Address]struct{} // acquired from the table, because a link may close before the commit
+	bytes       int64                       // total size of the payloads
 	inlineBytes int64                       // see maxInlinePosting
 	commitBytes int64                       // estimates the memory that the store needs to commit the messages
 	charged     int64                       // added to memory.Posted and to account
@@ -69,13 +70,13 @@ func (mgr *Manager) NewPosting(id []byte, client *endpoint.Conn, account *Postin
 // Err returns why the transaction cannot commit, or nil.
 func (t *Posting) Err() *amqp.Error { return t.err }
 
-// Fail discards the messages, and has later ones rejected with the first error that it is given.
+// Fail discards the messages. Later messages are rejected with the first error that was passed to Fail.
 func (t *Posting) Fail(err *amqp.Error) {
 	t.err = cmp.Or(t.err, err)
 	t.Discard()
 }
 
-// Discard frees the messages. No subscriber gets them.
+// Discard frees the messages without delivering them.
 func (t *Posting) Discard() {
 	for _, m := range t.messages {
 		m.Release()
@@ -109,8 +110,8 @@ func (t *Posting) charge(n int64) {
 	t.memory.Posted.Add(n)
 }
 
-// check returns an error if the transaction cannot take a message that has just begun to arrive. An error fails
-// the whole transaction, and discards its earlier messages.
+// check returns an error if the transaction cannot take a message that has just begun to arrive. An error fails the whole
+// transaction, and discards the earlier messages.
 func (t *Posting) check(m *message) *amqp.Error {
 	size := m.receivedSize()
 	total := t.manager.cfg.Budget.Limit() / buffer.PostingDivisor
@@ -148,7 +149,7 @@ func errPostingMemory(format string, limit int64) *amqp.Error {
 	return err
 }
 
-// add takes over a checked message and answers its publisher. From then on the message is like a presettled one.
+// add takes ownership of a checked message, and answers the publisher. From then on the message is treated as presettled.
 func (t *Posting) add(r *route, m *message, b *endpoint.Batch) {
 	entry := posted{message: m}
 	size := int64(m.Content.Size())
@@ -181,14 +182,14 @@ func (t *Posting) add(r *route, m *message, b *endpoint.Batch) {
 	r.p.sendOutcome(m, amqp.Accepted{}, delivery.Accepted, r.releaseSlot(), b)
 	r.p.retained.Add(1)
 	m.RetainBuffered(t.memory.Budget)
-	m.Release() // the distributor's reference, which Distribute uses, is now the buffered one
+	m.Release() // the buffered reference replaces the distributor's, and Distribute uses it
 	m.Presettle()
 	m.posting = nil
 	m.posted = true
 	m.OnEnqueue = true
 }
 
-// outcome returns the state that reports a message's outcome to its publisher. Any outcome but accepted fails the
+// outcome returns the transactional state that reports a message's outcome to the publisher. Any outcome but accepted fails the
 // transaction.
 func (t *Posting) outcome(state amqp.DeliveryState) amqp.DeliveryState {
 	if kind, err := delivery.KindOf(state); kind != delivery.Accepted && t.err == nil {
@@ -197,9 +198,9 @@ func (t *Posting) outcome(state amqp.DeliveryState) amqp.DeliveryState {
 	return amqp.TransactionalState{TxnID: t.id, Outcome: state}
 }
 
-// Admit has the store admit all messages, and returns those that it must store. Their payloads are valid until
-// Distribute or Discard, and the caller must pass them to Store.Commit, which closes their tails. Admit blocks while a
-// message must wait, but not beyond the deadline or the closing of cancel.
+// Admit asks the store to admit all messages, and returns the publishes that must be stored. The payloads are valid until
+// Distribute or Discard. The caller must pass the publishes to Store.Commit, which closes the tails. Admit blocks while a message
+// must wait, but only until the deadline passes or cancel is closed.
 func (t *Posting) Admit(deadline time.Time, cancel <-chan struct{}) ([]store.Publish, *amqp.Error) {
 	if len(t.messages) == 0 {
 		return nil, nil
@@ -210,7 +211,7 @@ func (t *Posting) Admit(deadline time.Time, cancel <-chan struct{}) ([]store.Pub
 	if !t.retry() {
 		t.manager.admission.commits.Add(t)
 		defer t.manager.admission.commits.Remove(t)
-		t.manager.AdmissionChanged() // it may have changed since it was checked
+		t.manager.AdmissionChanged() // admission may have changed since the check
 	}
 	select {
 	case <-c.done:
@@ -219,12 +220,12 @@ func (t *Posting) Admit(deadline time.Time, cancel <-chan struct{}) ([]store.Pub
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if !c.ended {
-		// The caller has canceled. Ending the admission keeps a concurrent retry away from the messages.
+		// The caller has canceled. Setting c.ended keeps a concurrent retry from touching the messages.
 		c.ended = true
 		c.err = errStoreBusy
 	}
-	// From here on the store decides how long the messages stay, so they make room for open transactions. Until now they
-	// had to count, or a client that does not wait for its commits could fill the message memory with them.
+	// From here on the store decides how long the messages stay, so release the charge to make room for open transactions.
+	// Releasing any earlier would let a client that does not wait for its commits fill the message memory.
 	t.charge(-t.charged)
 	if c.err != nil {
 		return nil, c.err
@@ -232,7 +233,7 @@ func (t *Posting) Admit(deadline time.Time, cancel <-chan struct{}) ([]store.Pub
 	publishes := make([]store.Publish, len(c.stored))
 	for i, m := range c.stored {
 		publishes[i] = m.storePublish()
-		publishes[i].Cancel = nil // a commit stores all of its messages or none, whatever becomes of their links
+		publishes[i].Cancel = nil // a commit is all or nothing, even if a link ends
 	}
 	return publishes, nil
 }
@@ -255,14 +256,14 @@ type commitAdmission struct {
 	done     chan struct{} // closed when retry has ended the admission
 
 	mu       sync.Mutex
-	next     int // the first message that is not admitted yet
+	next     int // index of the first message that is not admitted yet
 	stored   []*posted
 	reserved int64 // see buffer.UserMemory.ReserveCommit
 	ended    bool
 	err      *amqp.Error
 }
 
-// retry continues the admission, and reports whether it has ended.
+// retry continues the admission, and reports whether the admission has ended.
 func (t *Posting) retry() bool {
 	c := &t.commit
 	c.mu.Lock()
@@ -280,7 +281,7 @@ func (t *Posting) retry() bool {
 	return true
 }
 
-// admitRemaining admits messages until one must wait. err is then the error in case it waits too long.
+// admitRemaining admits messages until a message must wait. In that case, err is the error to report if the deadline passes.
 func (t *Posting) admitRemaining() (waits bool, err *amqp.Error) {
 	c := &t.commit
 	for ; c.next < len(t.messages); c.next++ {
@@ -296,7 +297,7 @@ func (t *Posting) admitRemaining() (waits bool, err *amqp.Error) {
 				"%q is not accepting messages; try again later", r.address.Name))
 		}
 		if a.Kind == store.Durable && !t.reserve() {
-			// The user's other commits fill its window.
+			// The user's other commits fill the window for commits.
 			return true, errStoreBusy
 		}
 		switch a = r.checkAdmitted(m.message, a); {
@@ -316,9 +317,9 @@ func (t *Posting) admitRemaining() (waits bool, err *amqp.Error) {
 	return false, nil
 }
 
-// reserve takes room in the user's window for commits, unless the transaction has it already. The store gets a
-// transaction some time after its admission, so the store's own bound would let any number of them through at once.
-// Small transactions are exempt, so that a shard without a leader does not hold up those to other shards.
+// reserve takes room in the user's window for commits, unless the transaction has already done so. The store receives a
+// transaction some time after admission, so the store's own bound would let any number of transactions through at once. Small
+// transactions are exempt, so that a shard without a leader does not block transactions to other shards.
 func (t *Posting) reserve() bool {
 	if t.commit.reserved > 0 || t.commitBytes <= turnBytes {
 		return true
@@ -336,8 +337,8 @@ func (m *posted) admit() store.Admission {
 	return m.route.admit(m.message)
 }
 
-// wouldBeReleased reports whether a direct message has no receiver at an address whose publishers must learn that. A
-// temporary address is not one: its owner may leave at any time, and a reply to it must not fail the transaction that
+// wouldBeReleased reports whether a direct message has no receiver, at an address whose publishers must learn of that. A
+// temporary address is exempt, because the owner may leave at any time, and a lost reply must not fail the transaction that
 // acknowledges the request.
 func (m *posted) wouldBeReleased() bool {
 	switch a := m.route.address; {
@@ -360,8 +361,9 @@ func (t *Posting) Distribute(b *endpoint.Batch) {
 	t.reset()
 }
 
-// settleCommitted handles the result of a committed message's direct copies. Its publisher has its outcome already, but lends it a
-// credit until now, because only credit bounds the messages that wait for the consumers of an anycast address.
+// settleCommitted handles the result of a committed message's direct copies, and returns the credit that Distribute withheld. The
+// publisher already has the outcome, but the message holds a credit until this point, because only credit bounds the messages
+// that wait for the consumers of an anycast address.
 func (m *message) settleCommitted(kind delivery.Kind, b *endpoint.Batch) {
 	if kind == delivery.NoReceiver && !m.storedByCommit {
 		m.route.countUnrouted()

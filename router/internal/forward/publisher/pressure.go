@@ -12,10 +12,10 @@ import (
 // noConsumers is the pressure reason of an anycast address without consumers.
 const noConsumers = "no-consumers"
 
-// lowShare divides a publisher's credit window at store.PressureLow.
+// lowShare divides a publisher's credit window at store.PressureLow. The default window of 1,000 shrinks to 15.
 const lowShare = 64
 
-// propPressure is the flow property that tells a publisher the pressure level and its reason, or "ok".
+// propPressure is the flow property that tells a publisher the pressure level and reason, or "ok".
 const propPressure amqp.Symbol = "posthouse:pressure"
 
 var errNoMemory = &amqp.Error{Condition: amqp.ErrCondResourceLimitExceeded, Description: "not stored: the node is out of memory",
@@ -24,8 +24,8 @@ var errNoMemory = &amqp.Error{Condition: amqp.ErrCondResourceLimitExceeded, Desc
 // memoryPollInterval is how often the memory level is recomputed. The budget has no change notification.
 const memoryPollInterval = 100 * time.Millisecond
 
-// idleMemoryPollInterval applies while there is no pressure and the usage does not change. A burst may then be noticed one
-// poll later, which is safe because it is the budget that bounds the memory.
+// idleMemoryPollInterval applies while there is no pressure and memory usage does not change. A burst may then be noticed one
+// poll later, which is safe because the budget bounds the memory regardless of polling.
 const idleMemoryPollInterval = 2 * memoryPollInterval
 
 const pressureLogInterval = 30 * time.Second
@@ -42,9 +42,9 @@ func (mgr *Manager) watchPressure(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		case <-t.C:
-			// Poll signals pressureChanged if the level changes, so this case updates no credit itself.
+			// Poll signals pressureChanged if the level changes, so the other case updates the credit.
 			mgr.cfg.Memory.Poll()
-			// A burst changes the level many times a second, so a fall is logged only after a while.
+			// A burst changes the level many times a second, so a decrease is logged only after pressureLogInterval.
 			level := mgr.cfg.Memory.Level()
 			if level > logged || (level < logged && time.Since(loggedAt) >= pressureLogInterval) {
 				logged = level
@@ -68,8 +68,8 @@ func (mgr *Manager) watchPressure(ctx context.Context) {
 	}
 }
 
-// currentPressure returns the higher of the memory pressure and the store's pressure for the address. An anonymous link
-// is subject only to the former: its messages to an address under pressure are rejected individually.
+// currentPressure returns the higher of the memory pressure and the store's pressure for the address. Only memory pressure
+// applies to an anonymous link, whose messages to an address under pressure are rejected individually.
 func (p *Publisher) currentPressure() store.Pressure {
 	var pressure store.Pressure
 	if p.route != nil && p.route.address.TempOwner == "" {
@@ -94,13 +94,13 @@ func (p *Publisher) updateCreditLocked() {
 	share := whole
 	if p.route != nil {
 		if a := p.route.address; a.Balancer() != nil && !a.HasConsumers() {
-			// A message would only be released, so the link gets no credit, not even the one that draws a rejection.
+			// A message would only be released, so the link does not even get the single credit that full pressure allows.
 			pressure = store.Pressure{Level: store.PressureFull, Reason: noConsumers}
 			p.rejectedOnce = true
 		}
 	}
-	// Each period of full pressure allows one new message.
-	// noteRejection sets rejectedOnce when a message is rejected in that period.
+	// Each period of full pressure allows one new message. noteRejection sets rejectedOnce when a message is rejected in that
+	// period.
 	p.rejectedOnce = p.rejectedOnce && pressure.Level == store.PressureFull
 	switch {
 	case pressure.Level == store.PressureLow:
@@ -109,7 +109,7 @@ func (p *Publisher) updateCreditLocked() {
 		// The publisher knows the reason, and further messages would fail too.
 		share = 0
 	case pressure.Level == store.PressureFull:
-		share = 1 // allow one message, which waits, or whose rejection tells the publisher why
+		share = 1 // Allow one message, which either waits or gets a rejection that tells the publisher the reason.
 	}
 	// Messages in flight hold part of the window, so only the difference is applied to the link.
 	before := whole - p.withheld

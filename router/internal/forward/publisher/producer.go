@@ -11,25 +11,31 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Producer deduplication. A publisher whose link is lost does not know the outcome of its last messages. If it has a
-// producer name and its messages have IDs, it can resend them on any link at any router, and the store keeps each once.
-// The name comes from the link property PropProducer, or from the container-id if the address's policy says so. Only
-// the store deduplicates, so direct subscribers get every copy.
+// Producer deduplication.
+//
+// A publisher whose link is lost does not know the outcome of its last messages. If the publisher has a producer name and the
+// messages have IDs, the publisher can resend the messages on any link at any router, and the store keeps each message once. For
+// example, a producer sends IDs 1 to 5 and loses the link after the outcome of 3. The producer resends 4 and 5. If 4 was already
+// stored, the store adds only 5.
+//
+// The name comes from the link property PropProducer, or from the container-id if the address's policy says so. Only the store
+// deduplicates, so direct subscribers get every copy.
 
 // Link properties: the producer's name, and, in the attach response, the deduplication window.
 const (
-	// PropProducer is the only "posthouse:" property that a client's sender may set.
+	// PropProducer is the only "posthouse:" property that a client's sender may set, apart from the properties of a forwarding
+	// rule (Manager.SenderOf).
 	PropProducer         amqp.Symbol = "posthouse:producer"
 	propProducerWindow   amqp.Symbol = "posthouse:producer-window"   // milliseconds
 	propProducerMessages amqp.Symbol = "posthouse:producer-messages" // messages to the same address
 )
 
-// ProducerID returns the identity of the producer that a link names, or nil if it names none. It returns an error if
-// the link cannot be deduplicated as the client or the policy requires.
+// ProducerID returns the identity of the producer that a link names, or nil if the link names none. The error is
+// amqp:invalid-field if the link cannot be deduplicated as the client or the policy requires.
 func (mgr *Manager) ProducerID(l *endpoint.Receiver, target *amqp.Target) (*[16]byte, *amqp.Error) {
 	v, named := l.Remote().Properties[PropProducer]
 	if !named {
-		// If the policy deduplicates all messages, the container-id identifies the producer of a link that names none.
+		// If the policy deduplicates all messages, a link without a producer name needs a container-id instead.
 		if target.Address != "" && hasNoContainerID(l.Conn()) && mgr.store.Deduplication(target.Address).All {
 			return nil, errNoContainer(target.Address)
 		}
@@ -54,8 +60,8 @@ func (mgr *Manager) ProducerID(l *endpoint.Receiver, target *amqp.Target) (*[16]
 	return nil, err
 }
 
-// producerDigest scopes a producer's name to its user. The user's secret ID keeps other routers from forging the result, with
-// which they could make the user's next messages look like duplicates.
+// producerDigest scopes a producer's name to the connection's user. The digest includes the user's secret ID, so that other
+// routers cannot forge the digest and make the user's next messages look like duplicates.
 func (mgr *Manager) producerDigest(c *endpoint.Conn, kind, name string) *[16]byte {
 	return new([16]byte(wire.DigestOf(kind, naming.UserOf(c), mgr.cfg.Guard.UserID(naming.UserOf(c)), name)))
 }
@@ -84,7 +90,7 @@ func (p *Publisher) ProducerProperties() map[amqp.Symbol]any {
 	return out
 }
 
-// assignKey sets the deduplication key of a message, if it needs one. It runs on the connection's reader goroutine.
+// assignKey sets the deduplication key of a message that needs a key. It runs on the connection's reader goroutine.
 func (r *route) assignKey(m *message, s *amqp.Sections) *amqp.Error {
 	p := r.p
 	if p.sender.identifiesMessages() {
@@ -110,7 +116,7 @@ func (r *route) assignKey(m *message, s *amqp.Sections) *amqp.Error {
 	return nil
 }
 
-// producerID returns the producer that the link names, or else the one derived from the container-id, or nil.
+// producerID returns the link's named producer, or else the producer derived from the container-id, or nil.
 func (p *Publisher) producerID() *[16]byte {
 	if p.producer != nil {
 		return p.producer
@@ -131,8 +137,8 @@ func (p *Publisher) errNoID() *amqp.Error {
 	return err
 }
 
-// idDigest hashes a message-id with its type, so that ulong 1, string "1" and binary "1" differ (3.2.4). It returns
-// false if id is absent or has an invalid type.
+// idDigest hashes a message-id with its type, so that ulong 1, string "1" and binary "1" differ (AMQP 3.2.4). It returns false if
+// id is absent or has an invalid type.
 func idDigest(id amqp.Raw) (out [16]byte, ok bool) {
 	v, err := id.Value()
 	if err != nil {

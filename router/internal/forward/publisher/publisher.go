@@ -17,45 +17,45 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Publisher is a link on which a [Sender] publishes: to one address, or, on an anonymous link, to the address
-// in each message. It has a window of Config.LinkCredit messages, and regains a credit with each outcome.
+// Publisher is a link on which a [Sender] publishes, either to a fixed address or, on an anonymous link, to the address in each
+// message. The link has a window of Config.LinkCredit messages, and regains a credit with each outcome.
 type Publisher struct {
 	manager       *Manager
 	link          *endpoint.Receiver
 	route         *route            // nil for an anonymous link
-	relay         map[string]*route // set for an anonymous link; its entries are guarded by mu
-	chargedRoutes int               // idle routes that relay may keep besides the first; guarded by mu
+	relay         map[string]*route // by address; set only for an anonymous link; entries are guarded by mu
+	chargedRoutes int               // idle routes that relay may keep besides the free first route; guarded by mu
 	sender        Sender
 
 	memory  *buffer.UserMemory
 	expects store.AddressType // from the target's capabilities
 
-	// withdrawn is closed when the link is gone, if its messages that wait in the store must not be stored any more. It is nil
-	// unless the sender redelivers or names a producer. See withdrawsWaitingMessages.
+	// withdrawn is the store.Publish.Cancel of the link's messages. Close closes the channel if the messages that wait in the
+	// store must no longer be stored (withdrawsWaitingMessages). It is nil unless the sender redelivers or names a producer.
 	withdrawn chan struct{}
 	outage    linkOutage
 
 	access      publisherAccess
-	calls       *delivery.CallCounter // of the link's connection; may be nil
+	calls       *delivery.CallCounter // see Options.Calls
 	orphaned    func(endpoint.Link)   // see Options.Orphaned
 	conn        uint64                // see Options.Conn
-	client      selector.ClientHash   // an edge sends its own with each message
-	containerID string                // of the link's connection, which would have to be locked to read it
+	client      selector.ClientHash   // not used for an edge, which sends a hash with each message
+	containerID string                // cached, because reading it would lock the connection
 
 	producer  *[16]byte // from the link property (producer.go); may be nil
 	container *[16]byte // from the container-id, computed on first use; owned by the reader goroutine
 
 	mu            sync.Mutex
-	ended         bool   // the link is gone, or this router is ending it
-	closed        bool   // the link is gone; each route releases its address once it is idle
+	ended         bool   // the link is gone, or this router is detaching the link
+	closed        bool   // the link is gone; each idle route releases its address
 	withheld      uint32 // credit withheld because of pressure
 	pressure      store.Pressure
 	pressureSince time.Time
-	rejectedOnce  bool // under full pressure, the client has been told why and gets no credit
+	rejectedOnce  bool // under full pressure, the client has had a rejection and gets no credit
 
-	// Both maps are nil unless the link uses receiver settle mode second. awaiting holds the deliveries that have an
-	// outcome but are not settled, and whether settling returns a credit. settledEarly holds those that the client
-	// settled before they had an outcome.
+	// Both maps are nil unless the link uses receiver settle mode second. awaiting holds the deliveries that have an outcome but
+	// are not settled, and whether settling returns a credit. settledEarly holds the deliveries that the client settled before
+	// the outcome.
 	awaiting     map[endpoint.DeliveryRef]bool
 	settledEarly map[endpoint.DeliveryRef]struct{}
 
@@ -64,7 +64,7 @@ type Publisher struct {
 	bundle   openBundle
 	open     delivery.Index
 	pacer    delivery.Pacer
-	retained atomic.Int32 // messages in open transactions and anycast backlogs, and streamed ones whose bytes are needed
+	retained atomic.Int32 // Counts messages in open transactions or anycast backlogs, and streams whose bytes are still needed.
 }
 
 // Options describes the link of a new publisher.
@@ -81,7 +81,7 @@ type Options struct {
 	WaitsInOutage bool
 	// CreditIsRevocable is set for a client that is known to tolerate the withdrawal of credit.
 	CreditIsRevocable bool
-	// MustDeclare keeps the link's messages from auto-creating queues, whatever its permissions.
+	// MustDeclare keeps the link's messages from auto-creating queues, regardless of the user's permissions.
 	MustDeclare bool
 	// Actor identifies the client or the edge in the audit log. The caller must also call SetPermissions.
 	Actor auth.Actor
@@ -89,16 +89,17 @@ type Options struct {
 	Conn uint64
 	// Calls counts the requests and replies of the link's connection. It may be nil.
 	Calls *delivery.CallCounter
-	// Orphaned is called on the reader goroutine when the link's temporary address is deleted. If it is nil, the link ends.
+	// Orphaned is called on the reader goroutine when the link's temporary address is deleted. If Orphaned is nil, the link is
+	// detached.
 	Orphaned func(endpoint.Link)
 }
 
-// New returns the state of a link whose attach is pending. The caller must call Start before it accepts the link,
-// and Close when the link is gone.
+// New returns the Publisher for a link whose attach is pending. The caller must call Start before accepting the link, and Close
+// when the link is gone.
 func (mgr *Manager) New(link *endpoint.Receiver, opts Options) *Publisher {
 	p := &Publisher{manager: mgr, link: link, producer: opts.Producer, expects: opts.Expects, conn: opts.Conn, sender: opts.Sender}
 	p.memory = mgr.cfg.Memory.Of(link.Conn().Budget())
-	link.Pin() // until depart
+	link.Pin() // until releaseOrLinger
 	if p.sender.redelivers || opts.Producer != nil {
 		p.withdrawn = make(chan struct{})
 	}
@@ -112,13 +113,13 @@ func (mgr *Manager) New(link *endpoint.Receiver, opts Options) *Publisher {
 	p.client = selector.HashClient(naming.UserOf(link.Conn()), p.containerID)
 	p.sender.attached(link, opts.Address)
 	if !p.sender.validates {
-		link.CheckStreams() // an edge does this for its own clients, and may then wrap the message; see wire.Unwrap
+		link.CheckStreams() // An edge checks its clients' streams, and may then wrap the message; see content.Message.Unwrap.
 	}
 	link.JoinStreams()
 	pacedBytes := min(mgr.cfg.SubscriberWindow.Bytes, mgr.cfg.Budget.Limit()/32)
 	p.pacer = delivery.Pacer{Link: link, Limit: pacedBytes, MayThrottle: !p.sender.sharesLink}
 	if p.sender.sendsOneMessage() {
-		// The link's credit cannot slow anything down, so only a late outcome can pace the edge's client.
+		// The link carries only one message, so only a delayed outcome, and not credit, can pace the edge's client.
 		p.pacer.Limit = 0
 	}
 	if opts.Address == "" {
@@ -174,8 +175,8 @@ func (p *Publisher) Close(how endpoint.Detached) {
 	p.releaseOrLinger()
 }
 
-// endedByBadMessage reports whether package endpoint has ended a link because a message exceeded max-message-size, or because a
-// later part of a stream was malformed. Such a message gets no outcome.
+// endedByBadMessage reports whether package endpoint has detached a link because a message exceeded max-message-size, or because
+// a later part of a stream was malformed. Such a message gets no outcome.
 func endedByBadMessage(how endpoint.Detached) bool {
 	if !how.Lost || !how.Local || how.Err == nil {
 		return false
@@ -183,22 +184,24 @@ func endedByBadMessage(how endpoint.Detached) bool {
 	return how.Err.Condition == amqp.ErrCondMessageSizeExceeded || how.Err.Condition == amqp.ErrCondDecodeError
 }
 
-// withdrawsWaitingMessages reports whether the messages that wait in the store are withdrawn when the link ends.
+// withdrawsWaitingMessages reports whether the messages that wait in the store are withdrawn when the link ends. There are two
+// cases:
+//   - A bridge's messages may wait for room indefinitely, and the external broker redelivers them anyway.
+//   - A producer that disconnects after a rejection for lack of a quorum resends everything from the rejected message on. Later
+//     messages that still waited here would overtake the rejected message when the quorum returns (G3).
 //
-// A bridge's messages may wait for room indefinitely, and the broker delivers them again. A producer that leaves after a
-// rejection for lack of a quorum sends everything again from the rejected message on. If the later ones still waited here, they
-// would overtake it when the quorum returns (G3). Other publishers may leave without waiting for their outcomes.
+// Other publishers may disconnect without waiting for outcomes, so their messages are kept.
 func (p *Publisher) withdrawsWaitingMessages() bool {
 	return p.sender.redelivers || (p.producer != nil && p.outage.lackedQuorum.Load())
 }
 
-// StreamEnded handles the end of a stream. complete is false if the client has aborted it.
+// StreamEnded handles the end of a stream. complete is false if the client has aborted the stream.
 func (p *Publisher) StreamEnded(st *endpoint.Stream, complete bool, b *endpoint.Batch) {
 	p.manager.incoming.remove(st)
 	delivery.StreamEnded(st, complete, b)
 }
 
-// HandleAddressDeleted implements temporary.Survivor.
+// HandleAddressDeleted implements temporary.DeletionHandler.
 func (p *Publisher) HandleAddressDeleted() bool {
 	if p.orphaned != nil {
 		p.orphaned(p.link)
@@ -206,7 +209,8 @@ func (p *Publisher) HandleAddressDeleted() bool {
 	return p.orphaned != nil
 }
 
-// Refuse rejects a message unseen. A presettled one has no outcome that could carry the error, so its link is ended instead.
+// Refuse rejects a message without inspecting it. A presettled message has no outcome that could carry the error, so the link is
+// detached instead.
 func (p *Publisher) Refuse(in *endpoint.Delivery, err *amqp.Error, b *endpoint.Batch) {
 	if in.Settled {
 		defer p.link.Detach(true, err)
@@ -214,13 +218,13 @@ func (p *Publisher) Refuse(in *endpoint.Delivery, err *amqp.Error, b *endpoint.B
 	p.newMessage(in).Refuse(delivery.Rejected, err, b)
 }
 
-// Delivered validates and routes a message. posting is that of its transaction, or nil. It runs on the connection's reader goroutine.
-// A new check of a message must also be added to isPlain.
+// Delivered validates and routes a message, on the connection's reader goroutine. posting is nil unless the message is part of a
+// transaction. Bundled messages bypass the checks here, so a new check must also be added to isPlain.
 func (p *Publisher) Delivered(in *endpoint.Delivery, posting *Posting, b *endpoint.Batch) {
 	if p.joinBundle(in, b) {
 		return
 	}
-	p.sendBundle(b) // this message must not overtake it
+	p.sendBundle(b) // this message must not overtake the open bundle
 	m := p.newMessage(in)
 	m.posting = posting
 	defer m.endRead()
@@ -280,14 +284,14 @@ func (p *Publisher) Delivered(in *endpoint.Delivery, posting *Posting, b *endpoi
 	p.route.delivered(m, &s, b)
 }
 
-// validate returns an error unless a message, or the first part of a streamed one, is well-formed. That holds for every
-// message format, because most clients ignore the format and would read forged sections in a malformed message.
+// validate returns an error unless a message, or the first part of a stream, is well-formed. Every message format is checked,
+// because most clients ignore the format and would read forged sections in a malformed message.
 func (p *Publisher) validate(in *endpoint.Delivery) *amqp.Error {
 	if len(in.Message.Bytes()) == 0 {
 		return errNoSections // a missing body is tolerated, because Proton sends such messages
 	}
 	var err error
-	// An edge validates its clients' messages, but this router relies on that only if no grant limits the edge.
+	// An edge validates its clients' messages, but this router trusts that check only if no grant limits the edge.
 	checkedBySender := p.sender.validates && p.access.permissions.Unlimited()
 	if in.Stream != nil && !p.sender.validates {
 		// The link checks a client's stream frame by frame; see New.
@@ -305,15 +309,16 @@ func (p *Publisher) validate(in *endpoint.Delivery) *amqp.Error {
 	if err := content.ScanHead(&s, in.Message.Bytes()); err != nil {
 		return delivery.ErrMalformed(err)
 	}
-	// The router cannot remove reserved annotations from a message in another format, so it rejects the message.
+	// The router cannot remove reserved annotations from a message in another format, so a message with such annotations is
+	// rejected.
 	return wire.CheckOpaque(&s)
 }
 
 var errNoSections = amqp.Errorf(amqp.ErrCondDecodeError, "malformed message: the transfer has no payload; send at least one section")
 
-// discardBlocked discards the unsettled messages that wait for admission, which the client will send again. The
-// exception is a client that leaves in an orderly way right after sending: it pipelines, and wants no outcome. Its
-// messages, like all presettled ones, continue when the store admits them.
+// discardBlocked discards the unsettled messages that wait for admission when the link is gone, because the client will resend
+// them. The exception is a client that closes in an orderly way right after sending, because such a client is pipelining and
+// wants no outcome. That client's messages, like all presettled messages, keep waiting for admission.
 func (p *Publisher) discardBlocked(orderly bool, b *endpoint.Batch) {
 	var discarded []*message
 	p.mu.Lock()
@@ -321,12 +326,13 @@ func (p *Publisher) discardBlocked(orderly bool, b *endpoint.Batch) {
 	p.closed = true
 	for r := range p.routesLocked {
 		var remaining []*message
-		// A producer resends from its first message that was not stored. Later ones must not overtake that (G3).
+		// A producer resends from the first message that was not stored. Later messages must not overtake that message (G3).
 		resends := p.producer != nil && p.outage.lackedQuorum.Load()
 		for _, m := range r.blocked {
 			pipelined := orderly && !p.sender.sharesLink && !m.IsStream() && m.isRecent()
 			if m.IsSettled() || (pipelined && !resends) {
-				// No connection is left whose close could end a longer wait.
+				// The router ends a wait for recovery by closing the client's connection. The link is gone, so the message may
+				// wait only for a failover.
 				m.wait = min(m.wait, store.WaitForFailover)
 				remaining = append(remaining, m)
 			} else {
@@ -343,7 +349,7 @@ func (p *Publisher) discardBlocked(orderly bool, b *endpoint.Batch) {
 	}
 }
 
-// watch starts or stops following whether an anycast address has consumers.
+// watch starts or stops the credit updates from the balancer of an anycast address, which follow changes of consumers.
 func (p *Publisher) watch(on bool) {
 	if p.route == nil {
 		return

@@ -8,13 +8,14 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 )
 
-// CheckNewQueue returns an error if an address that is not a queue has non-durable subscribers by its exact name, at any
-// reachable router or edge. A queue would make them compete for its messages. The store checks for durable subscriptions.
+// CheckNewQueue returns amqp:not-allowed if address is a topic with non-durable subscribers of that exact name, at any reachable
+// router or edge. Creating a queue would make these subscribers compete for messages. The store checks for durable subscriptions.
 func (mgr *Manager) CheckNewQueue(address string) *amqp.Error {
 	if mgr.uplink != nil {
-		return nil // an edge does not know the queues, and leaves this to its interior router
+		return nil // an edge does not know the queues, so the interior router checks
 	}
-	// In this order, a receiver that is about to join a queue that has just been created causes no refusal.
+	// Check the subscribers before the distribution, so that a receiver that is about to join a newly created queue causes no
+	// refusal.
 	if !mgr.cfg.Table.HasExactSubscribers(address) || mgr.store.Distribution(address) != store.Multicast {
 		return nil
 	}
@@ -22,14 +23,14 @@ func (mgr *Manager) CheckNewQueue(address string) *amqp.Error {
 		"use it as a topic, detach its subscribers, or set type: queue in the policy", address)
 }
 
-// knowsQueueIsMissing reports whether this router knows that the address has no queue. An edge leaves that to its interior router,
-// and a router without a lease to the admission, which waits for the cluster.
+// knowsQueueIsMissing reports whether this router knows that the address has no queue. An edge cannot know, so the interior
+// router decides. Neither can a router without a lease, where the admission waits for the cluster.
 func (r *route) knowsQueueIsMissing() bool {
 	mgr := r.p.manager
 	return mgr.uplink == nil && mgr.store.PartitionedFor() == 0 && mgr.store.Distribution(r.address.Name) != store.Queue
 }
 
-// refuseMissingQueue rejects a message that may not create the queue that it needs.
+// refuseMissingQueue rejects a message whose queue does not exist and may not be auto-created.
 func (r *route) refuseMissingQueue(m *message, b *endpoint.Batch) {
 	if !r.p.access.mustDeclare {
 		r.p.deny(m, ErrNoCreate(r.address.Name), b)
@@ -37,17 +38,18 @@ func (r *route) refuseMissingQueue(m *message, b *endpoint.Batch) {
 	}
 	err := ErrNotDeclared(r.address.Name)
 	if r.p.relay == nil {
-		err.Condition = amqp.ErrCondResourceDeleted // the queue existed at the attach; this also ends a presettled link
+		err.Condition = amqp.ErrCondResourceDeleted // The queue existed at the attach. This condition also detaches a presettled link.
 	}
 	m.Refuse(delivery.Rejected, err, b)
 }
 
-// admitToQueue returns the store's admission for a message that needs a queue, and has a missing one created for its
+// admitToQueue returns the store's admission for a message that needs a queue. The store creates a missing queue on behalf of the
 // publisher. p.mu is held.
 func (r *route) admitToQueue(m *message) store.Admission {
 	request := store.QueueRequest{Address: r.address.Name, User: m.user, AutoCreate: m.toQueue() && !m.noCreate}
 	a := r.p.manager.admitQueue(request)
-	// An edge applies a refusal to all its publishers, so it must not get one that concerns the creation of the queue.
+	// An edge applies a reported refusal to all its publishers, so a refusal that concerns the creation of the queue is not
+	// reported.
 	queueHasOutage := store.IsOutage(a.Err) && r.p.manager.store.Distribution(request.Address) == store.Queue
 	if a.Kind != store.Reject || queueHasOutage {
 		r.p.sender.reportAdmission(request.Address, a)
@@ -55,7 +57,7 @@ func (r *route) admitToQueue(m *message) store.Admission {
 	return a
 }
 
-// admitQueue is Store.AdmitQueue with CheckNewQueue.
+// admitQueue calls Store.AdmitQueue, after CheckNewQueue if the request could create a queue.
 func (mgr *Manager) admitQueue(request store.QueueRequest) store.Admission {
 	if request.AutoCreate && mgr.uplink == nil {
 		if a := mgr.store.Admit(request.Address); a.Queue {
@@ -71,20 +73,25 @@ func (mgr *Manager) admitQueue(request store.QueueRequest) store.Admission {
 // reasonRemoved is the reason in the rejection of a message whose queue has been removed.
 var reasonRemoved = model.ReasonRemoved.String()
 
-// detectsRemovedQueue reports whether route.rejectIfQueueRemoved applies to the link. The link of an edge serves all its clients, an
-// edge does not know the queues, and a bridge's messages are never accepted and discarded.
+// detectsRemovedQueue reports whether route.rejectIfQueueRemoved applies to the link. The check does not apply:
+//   - to an anonymous link;
+//   - to a link from an edge, which serves all the edge's clients;
+//   - at an edge, which does not know the queues;
+//   - to a bridge, whose messages are never accepted without a receiver.
 func (p *Publisher) detectsRemovedQueue() bool {
 	return p.relay == nil && !p.sender.sharesLink && p.manager.uplink == nil && !p.sender.needsReceiver
 }
 
-// rejectIfQueueRemoved returns a, or a rejection if the link's target was a queue and has become a topic that stores nothing. The
-// store rejects publishes to a removed queue only for a while, and a publisher can be idle for longer. p.mu is held.
+// rejectIfQueueRemoved returns a rejection if the link's target was a queue and has become a topic that stores nothing. Otherwise
+// it returns the admission unchanged. The store rejects publishes to a removed queue only for a while, and a publisher can be
+// idle for longer. p.mu is held.
 func (r *route) rejectIfQueueRemoved(a store.Admission) store.Admission {
 	if a.Queue {
 		r.wasQueue = r.p.detectsRemovedQueue()
 		return a
 	}
-	// The publishers of a topic with a durable subscription must outlast a queue that was created there by mistake.
+	// Only store.Direct is rejected, so that the publishers of a topic with a durable subscription survive the removal of a queue
+	// that was created there by mistake.
 	if a.Kind != store.Direct || !r.wasQueue || r.p.manager.store.Distribution(r.address.Name) != store.Multicast {
 		return a
 	}

@@ -14,11 +14,11 @@ import (
 	"github.com/posthouse/posthouse/router/internal/naming"
 )
 
-// On an anonymous link each message names its own address, and has a route in Publisher.relay. One stuck address must
-// not block the link; see windowShare.
+// On an anonymous link each message names its own address, and each address has a route in Publisher.relay. All routes share the
+// link's credit, so windowShare keeps a stuck address from blocking the link.
 
-// maxRoutes is the number of routes at which an anonymous link drops its idle ones.
-// It does so earlier if it cannot borrow their memory.
+// maxRoutes is the number of routes at which an anonymous link drops its idle routes. They are dropped earlier if the link cannot
+// borrow memory for another route.
 const maxRoutes = 256
 
 // routeSize estimates the bytes of a route to an address of the greatest length.
@@ -37,7 +37,7 @@ func (p *Publisher) relayMessage(m *message, s *amqp.Sections, b *endpoint.Batch
 		return
 	}
 	address := target.Name
-	// The spelling of the address decides first, then the message's JMS annotation, and then the link.
+	// The expected address type comes from the spelling of the address, or else the message's JMS annotation, or else the link.
 	m.expects = cmp.Or(target.Type, messageType(s, p.expects))
 	if target.HasComma && !m.toQueue() && p.manager.store.Distribution(address) != store.Queue {
 		m.Refuse(delivery.Rejected, naming.ErrComma(address), b)
@@ -60,8 +60,8 @@ func (p *Publisher) relayTo(address string, m *message, s *amqp.Sections, b *end
 		p.link.Conn().CountRequest() // the uplink will attach a link
 	}
 	if !taken {
-		// The address is stuck and has used its share of the window (windowShare). A direct message is released.
-		// One that was to be stored is rejected, so that its publisher gets an error.
+		// The address is stuck and has used its share of the window (windowShare). A direct message is released. A message that
+		// was to be stored is rejected, so that the publisher gets an error.
 		p.manager.cfg.Copies.Dropped(delivery.DropShare, 1)
 		if !r.mayBeStored() || (!m.toQueue() && p.manager.store.Admit(r.address.Name).Kind == store.Direct) {
 			m.Refuse(delivery.Released, nil, b)
@@ -74,17 +74,17 @@ func (p *Publisher) relayTo(address string, m *message, s *amqp.Sections, b *end
 	r.delivered(m, s, b)
 }
 
-// reportRoutingError ends a link if a message was rejected because of its address, and its outcome is not enough.
-// Temporary conditions, such as a full queue or a lost quorum, leave the link attached. It is not called for an edge.
+// reportRoutingError detaches the link if a message was rejected because of its address, and an outcome is not enough to report
+// the error. Temporary conditions, such as a full queue or a lost quorum, leave the link attached. It is not called for an edge.
 func (p *Publisher) reportRoutingError(m *message, state amqp.DeliveryState) {
 	_, err := delivery.KindOf(state)
 	if err == nil {
 		return
 	}
 	if p.relay == nil {
-		// The link has a fixed target. That was checked at the attach, but its queue may have been removed since.
-		// A link that stayed would publish to a topic later.
-		// A bridge may stay, because only a store or a subscriber accepts its messages.
+		// The link's fixed target was checked at the attach, but the queue may have been removed since. If the link stayed
+		// attached, later messages would go to a topic. A bridge's link may stay, because only the store or a subscriber accepts
+		// a bridge's messages.
 		endsLink := m.IsSettled() || (err.Info["reason"] == reasonRemoved && !p.sender.needsReceiver)
 		if err.Condition == amqp.ErrCondResourceDeleted && endsLink {
 			p.link.Detach(true, err)
@@ -92,7 +92,7 @@ func (p *Publisher) reportRoutingError(m *message, state amqp.DeliveryState) {
 		return
 	}
 	if !m.IsSettled() {
-		return // only a pre-settled message has no outcome that could carry the error (Anonymous Terminus 2.2.2)
+		return // The outcome carries the error. Only a presettled message needs a detach (Anonymous Terminus 2.2.2).
 	}
 	switch err.Condition {
 	case amqp.ErrCondInvalidField, amqp.ErrCondNotFound, amqp.ErrCondNotAllowed, amqp.ErrCondUnauthorizedAccess, amqp.ErrCondResourceDeleted:
@@ -101,15 +101,16 @@ func (p *Publisher) reportRoutingError(m *message, state amqp.DeliveryState) {
 	}
 }
 
-// routeTo returns the route to an address, whether it is new, and whether the message fits into the route's share of the window.
+// routeTo returns the route to an address, and whether the route is new. taken reports whether the message fits into the route's
+// share of the window, and has been counted there.
 func (p *Publisher) routeTo(address string) (r *route, created, taken bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	r = p.relay[address]
 	created = r == nil
 	if created {
-		// The first route is free. If the link cannot pay for another, it drops its idle routes and still creates this
-		// one.
+		// The first route is free. If the link cannot be charged for another route, the idle routes are dropped, and the new
+		// route is created anyway.
 		if len(p.relay) > p.chargedRoutes && !p.chargeForRouteLocked() {
 			p.forgetRoutesLocked()
 		}
@@ -119,15 +120,15 @@ func (p *Publisher) routeTo(address string) (r *route, created, taken bool) {
 	return r, created, r.share.take(p.quarter(), time.Now())
 }
 
-// RelayedAddresses returns the addresses to which an anonymous link still has a route: those that it has used since it last
-// dropped its idle routes.
+// RelayedAddresses returns the addresses to which an anonymous link still has a route, that is, the addresses used since the link
+// last dropped its idle routes.
 func (p *Publisher) RelayedAddresses() []string {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return slices.Collect(maps.Keys(p.relay))
 }
 
-// chargeForRouteLocked reports whether the link may keep one more idle route.
+// chargeForRouteLocked charges the link for keeping one more idle route, and reports whether that succeeded.
 func (p *Publisher) chargeForRouteLocked() bool {
 	if p.chargedRoutes+1 >= maxRoutes || !p.link.BorrowCache(routeSize) {
 		return false
@@ -141,7 +142,7 @@ func (p *Publisher) forgetRoutesLocked() {
 	for name, r := range p.relay {
 		if r.share.outstanding == 0 && r.idleLocked() {
 			delete(p.relay, name)
-			if !r.addressReleased { // closing the link releases it too
+			if !r.addressReleased { // closing the link also releases the address
 				r.addressReleased = true
 				p.manager.cfg.Table.Release(r.address)
 			}
@@ -149,40 +150,45 @@ func (p *Publisher) forgetRoutesLocked() {
 	}
 }
 
-// quarter returns how much of an anonymous link's window a stuck address may occupy.
+// quarter returns how many credits of an anonymous link's window a stuck address may occupy.
 func (p *Publisher) quarter() int { return max(p.manager.cfg.LinkCredit/4, 1) }
 
-// windowShare tracks how much of an anonymous link's window one address uses. An address that produces outcomes may use
-// all of it. Once it is stuck, its use beyond a quarter is refunded to the link for other addresses, and it takes no
-// more messages until it is back down to a quarter.
+// windowShare tracks how much of an anonymous link's credit window one address uses. An address that produces outcomes may use
+// the whole window. After stuckTimeout without an outcome the address is stuck. The credit that the address uses beyond a quarter
+// of the window is then refunded to the link for other addresses, and new messages to the address are refused until outcomes have
+// brought the usage back down to a quarter.
+//
+// For example, 900 messages of the default window of 1,000 wait for one address. After 2 s without an outcome, the link gets 650
+// credits back. The next 650 outcomes for that address return no credit. With 250 messages left, the address takes new messages
+// again.
 type windowShare struct {
 	outstanding  int       // messages without an outcome
-	refunded     int       // those among them whose credit has been refunded
+	refunded     int       // outstanding messages whose credit has been refunded
 	lastProgress time.Time // time of the last outcome, or of the first message
 	stuck        bool
 
 	waitsForFailover bool // see route.policyWait
 }
 
-// stuckTimeout is how long an address may produce no outcome. It exceeds the time for which a subscriber that has just
-// stopped can delay outcomes (subscriber.ActiveTicks).
+// stuckTimeout is how long an address may produce no outcome before it counts as stuck. The timeout exceeds the time for which a
+// subscriber that has just stopped can delay outcomes (subscriber.ActiveTicks).
 const stuckTimeout = 2 * time.Second
 
-// take counts a new message. It returns false if the address may have no more.
+// take counts a new message. It returns false if the address has used up its share.
 func (s *windowShare) take(quarter int, now time.Time) bool {
 	// One outcome clears stuck. The address stays limited until the refunded messages have finished too.
 	if s.outstanding >= quarter && (s.stuck || s.refunded > 0) {
 		return false
 	}
 	if s.outstanding == 0 {
-		// The time during which the address was idle does not count towards stuckTimeout.
+		// The time during which the address was idle does not count toward stuckTimeout.
 		s.lastProgress = now
 	}
 	s.outstanding++
 	return true
 }
 
-// finish counts an outcome, and reports whether its credit is still to be returned.
+// finish counts an outcome, and reports whether the caller must return the message's credit.
 func (s *windowShare) finish(now time.Time) bool {
 	s.outstanding--
 	s.lastProgress = now
@@ -212,7 +218,7 @@ func (r *route) awaitsFailoverLocked(now time.Time) bool {
 	if s.outstanding == 0 || !s.waitsForFailover || r.outage.outlastsFailover() {
 		return false
 	}
-	// A queue that is being created counts as an outage, although its address is not stored yet.
+	// The creation of a queue counts as an outage, although the address is not yet a stored address.
 	needsStore := r.outage.err != nil || r.isStored()
 	return needsStore && now.Sub(s.lastProgress) < store.FailoverTime
 }
@@ -227,7 +233,7 @@ func (p *Publisher) refundStuck(now time.Time) {
 		}
 	}
 	if len(p.relay) > p.chargedRoutes+1 {
-		p.forgetRoutesLocked() // left over from a burst
+		p.forgetRoutesLocked() // drop the uncharged routes left over from a burst
 	}
 	p.mu.Unlock()
 	if more > 0 {
@@ -235,7 +241,7 @@ func (p *Publisher) refundStuck(now time.Time) {
 	}
 }
 
-// releaseSlot accounts for a finished message, and reports whether its credit is still to be returned.
+// releaseSlot accounts for a finished message, and reports whether the caller must return the message's credit.
 func (r *route) releaseSlot() bool {
 	if r.p.relay == nil {
 		return true

@@ -14,8 +14,8 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// route carries one publisher's messages to one address. It asks the store to admit each message, and queues them in
-// order while the store says store.Wait.
+// route carries one publisher's messages to one address. The route asks the store to admit each message. While the admission is
+// store.Wait, the messages queue in order in blocked, and Manager.Run retries them.
 type route struct {
 	p       *Publisher
 	address *table.Address
@@ -25,37 +25,40 @@ type route struct {
 	nextTurn, turnEnd uint64       // see admissionQueue.clock
 
 	// Guarded by p.mu.
-	blocked         []*message // waiting for admission; later messages queue behind them
-	since           time.Time  // when blocked became non-empty
-	retrying        bool       // a message from blocked is being sent
-	outage          routeOutage
-	keepsReading    bool // the waiting messages must not hold back their connection, because the store is not just busy
-	backlogged      bool // as last reported to the link
+	blocked  []*message // waiting for admission, in order of arrival
+	since    time.Time  // when blocked became non-empty
+	retrying bool       // a message from blocked is being sent
+	outage   routeOutage
+	// keepsReading means that the connection is read although messages wait, because the store is unavailable or full rather than
+	// just busy.
+	keepsReading    bool
+	backlogged      bool // the last argument of Receiver.SetBacklogged
 	addressReleased bool
-	wasQueue        bool        // the link has had a queue at its target; see rejectIfQueueRemoved
+	wasQueue        bool        // the link's target has been a queue; see rejectIfQueueRemoved
 	large           *message    // a large message that is being stored; later messages wait
-	largeHead       int64       // what is charged for the copy of its head
+	largeHead       int64       // bytes charged for the copy of large's head
 	share           windowShare // used only on an anonymous link
 
-	// lastDirectRead is the message.read of the last message if that was direct, and otherwise 0. Owned by the reader goroutine.
+	// lastDirectRead is the message.read of the last message if that message was direct, and otherwise 0; see isAdmitted. Owned
+	// by the reader goroutine.
 	lastDirectRead uint64
 
 	// The address's cached policy. Owned by the reader goroutine.
 	dedup              store.Deduplication
 	endToEnd           bool  // publishers wait for subscribers' outcomes
-	priority           uint8 // of all messages, unless perMessagePriority
+	priority           uint8 // applies to all messages, unless perMessagePriority
 	perMessagePriority bool
 	typed              bool             // Manager.HasType
 	wait               store.OutageWait // see policyWait
 	policyVersion      uint64           // Manager.policies plus 1 at the time of caching
 }
 
-// delivered admits and sends a scanned message, or queues it.
+// delivered admits and sends a scanned message, or queues the message until admission.
 func (r *route) delivered(m *message, s *amqp.Sections, b *endpoint.Batch) {
 	m.route = r
 	r.refreshPolicy()
 	if !r.typed {
-		// A temporary or anycast address is neither a topic nor a queue, so it meets any expectation.
+		// A temporary or anycast address is neither a topic nor a queue, so the expected type does not matter.
 		m.expects = store.AnyType
 	}
 	m.noCreate = m.noCreate || r.p.access.mustDeclare
@@ -97,11 +100,12 @@ func (r *route) delivered(m *message, s *amqp.Sections, b *endpoint.Batch) {
 	r.sendOrBlock(m, b)
 }
 
-// isAdmitted reports whether a message came with the same read of the socket as the previous one, which was direct. It had then
-// arrived before that admission, so a subscription that was created since has no claim to it (G2).
+// isAdmitted reports whether a message can reuse the admission of the previous message, because that message was direct and both
+// came with the same read of the socket. Both had then arrived before the admission, so a subscription that was created since
+// need not get the message (G2).
 func (r *route) isAdmitted(read uint64) bool { return read != 0 && read == r.lastDirectRead }
 
-// sendOrBlock asks for the admission of a new message, and acts on it.
+// sendOrBlock asks for the admission of a new message, and then sends, queues or rejects the message.
 func (r *route) sendOrBlock(m *message, b *endpoint.Batch) {
 	p := r.p
 	if !p.sender.tagsMessages && !m.IsSettled() {
@@ -110,14 +114,14 @@ func (r *route) sendOrBlock(m *message, b *endpoint.Batch) {
 	var admission store.Admission
 	p.mu.Lock()
 	r.share.waitsForFailover = r.wait == store.WaitForFailover
-	// A message must not overtake those that wait (G3), so the store is asked only if the route is idle.
+	// A message must not overtake waiting messages (G3), so the store is asked only if the route is idle.
 	queued := !r.idleLocked()
 	if !queued {
 		admission = r.admit(m)
 	}
 	if admission.Kind == store.Durable {
-		// If other readers are already bringing the store too much, this message waits for a turn
-		// (admissionQueue.entering).
+		// If other reader goroutines are already passing too many bytes to the store, this message waits for a turn
+		// (admissionQueue.admittedBytes).
 		if size := int64(m.Content.Size()); p.manager.admission.enter(size) {
 			defer p.manager.admission.leave(size)
 		} else {
@@ -141,7 +145,8 @@ func (r *route) sendOrBlock(m *message, b *endpoint.Batch) {
 			p.noteRejection()
 			m.Refuse(delivery.Rejected, errNoMemory, b)
 		case !queued:
-			// This is the first message to wait. Otherwise the route is registered, or largeDone will register it.
+			// The first message to wait registers the route for retries. For later messages the route is already registered, or
+			// largeDone will register it.
 			p.manager.metrics.blocked.Inc()
 			p.manager.block(r)
 		}
@@ -155,16 +160,17 @@ func (r *route) sendOrBlock(m *message, b *endpoint.Batch) {
 	}
 }
 
-// noRoomToWaitLocked reports whether a message that would have to wait is rejected instead.
+// noRoomToWaitLocked reports whether a message that would have to wait is rejected instead, for lack of memory.
 func (r *route) noRoomToWaitLocked() bool {
 	switch {
 	case r.keepsReading:
-		// Holding the client back would stop the direct traffic of its connection (G9).
+		// Pausing reads would also stop the connection's direct traffic (G9).
 		return r.p.memory.IsFull()
 	case !r.p.sender.sharesLink:
-		return false // the client is held back at its connection
+		return false // backpressure on the connection throttles the client instead
 	case len(r.blocked) == 0:
-		// Holding an edge back would stop all its users. Its quiet addresses should not pay for the busy ones.
+		// Pausing an edge's connection would stop all the edge's users. A route without waiting messages is refused only when the
+		// budget is exhausted, so that busy addresses do not cause rejections at quiet addresses.
 		return r.p.manager.cfg.Budget.Exhausted()
 	}
 	return r.p.memory.IsFull()
@@ -185,11 +191,11 @@ func (r *route) refreshPolicy() {
 	r.typed = r.p.manager.HasType(r.address.Name)
 	r.endToEnd = r.p.sender.needsReceiver || st.EndToEnd(r.address.Name)
 	r.wait = r.policyWait()
-	// This includes direct topics, which can gain a durable subscription at any time.
+	// The setting also applies to direct topics, which can gain a durable subscription at any time.
 	r.p.link.SetCloseWhenOutOfMemory(r.wait == store.WaitForRecovery)
 }
 
-// admit decides what to do with a message. p.mu is held.
+// admit returns the admission of m, which is the store's admission adjusted for outages, ordering and throttling. p.mu is held.
 func (r *route) admit(m *message) store.Admission {
 	a := r.expect(m)
 	if r.holdForOutage(m, a) {
@@ -203,13 +209,14 @@ func (r *route) admit(m *message) store.Admission {
 	}
 	switch {
 	case r.awaitingStore.Load() > 0 && (m.IsStream() || a.Kind == store.Direct):
-		return store.Admission{Kind: store.Wait} // its copies would be made at once, and overtake the earlier ones (G3)
+		// The copies of m would be made at once, and overtake earlier copies that await the store (G3).
+		return store.Admission{Kind: store.Wait}
 	case a.Partitioned && a.Kind == store.Direct:
 		return r.admitPartitioned(m, a)
 	case a.Reconnecting && !r.address.HasSubscriber(m.Delivery):
-		a.Kind = store.Wait // in the uplink's queue it could not outlast a disconnection
+		a.Kind = store.Wait // In the uplink's queue, the message would not survive a disconnection.
 	case a.Partitioned && r.address.HasSubscriber(m.Delivery):
-		a.Kind = store.Wait // the store will probably reject it, and a rejected message is delivered to no one
+		a.Kind = store.Wait // The store will probably reject the message, and a rejected message must reach no subscriber.
 	}
 	throttled := a.Throttle != nil && a.Throttle.Holds(m.user, m.client)
 	if a.Kind == store.Durable && (throttled || r.uplinkWindowClosed(m)) {
@@ -228,7 +235,8 @@ func (r *route) admit(m *message) store.Admission {
 	return a
 }
 
-// admitAddress returns the store's admission for the address. If the publisher is an edge, it also forwards the admission.
+// admitAddress returns the store's admission for the address. If the sender is an edge, the admission is also reported to the
+// edge.
 func (r *route) admitAddress() (a store.Admission) {
 	if r.mayBeStored() {
 		a = r.p.manager.store.Admit(r.address.Name)
@@ -244,7 +252,7 @@ func (r *route) expect(m *message) store.Admission {
 	}
 	a := r.admitAddress()
 	if a.MissingQueue {
-		// The policy declares a queue that does not exist yet. The first message creates it.
+		// The policy declares a queue that does not exist yet. The first message creates the queue.
 		a = r.admitToQueue(m)
 	}
 	if a.Queue && m.expects == store.TopicType {
@@ -253,21 +261,20 @@ func (r *route) expect(m *message) store.Admission {
 	return r.rejectIfQueueRemoved(a)
 }
 
-// admitPartitioned decides on a topic publish while the store cannot tell whether the address has a durable
-// subscription. With a live subscriber the message is delivered and counted, so that such a subscription gets a gap.
-// Without one it is rejected, but not while a.Timeout is set: the cluster may only be changing its leader.
+// admitPartitioned admits a topic publish while the store cannot tell whether the address has a durable subscription. If there is
+// a live subscriber, the message is delivered and counted, so that a durable subscription later reports a gap. Otherwise the
+// message is rejected, or waits while a.Timeout is set, because the cluster may only be changing its leader.
 func (r *route) admitPartitioned(m *message, a store.Admission) store.Admission {
 	isUnselected := r.skipsUnselected(m, a)
 	switch {
-	case m.resent: // it gets no second copy
+	case m.resent: // subscribers get no second copy of a resent message
 	case isUnselected || r.address.HasSubscriber(m.Delivery):
 		if !r.p.manager.store.CountPartitioned(r.address.Name) {
-			// The store cannot count the message yet. Delivering it uncounted could cause a loss that no gap reports
-			// (G2).
+			// The store cannot count the message yet. An uncounted delivery could cause a loss that no gap reports (G2).
 			return store.Admission{Kind: store.Wait}
 		}
 		if a.Timeout == 0 && !isUnselected {
-			// If no subscriber gets the message after all, settle rejects it as if there had been none.
+			// If no subscriber gets a copy after all, route.settle rejects the message as if there had been no subscriber.
 			m.noQuorum = a.Err
 		}
 	case a.Timeout > 0:
@@ -287,8 +294,8 @@ func (r *route) mayBeStored() bool {
 	return r.address.TempOwner == "" && r.address.Balancer() == nil
 }
 
-// retry sends one turn's worth of the blocked messages that the store now admits, and returns their cost.
-// Only Manager.Run calls it.
+// retry sends up to one turn (turnBytes) of the blocked messages that the store admits, and returns their size including
+// overhead. Only Manager.Run calls retry.
 func (r *route) retry() (bytes int) {
 	p := r.p
 	p.mu.Lock()
@@ -300,7 +307,8 @@ func (r *route) retry() (bytes int) {
 			return bytes
 		}
 		if linkIsEnding := p.ended && !p.closed; linkIsEnding {
-			// An earlier message has ended it, and these must not overtake that one (G3). See discardBlocked.
+			// An earlier message has caused a detach, and the blocked messages must not overtake that message (G3). See
+			// discardBlocked.
 			return bytes
 		}
 		admission := r.admit(r.blocked[0])
@@ -311,7 +319,7 @@ func (r *route) retry() (bytes int) {
 		bytes += m.Content.Size() + int(delivery.BufferedOverhead)
 		r.blocked[0] = nil
 		r.blocked = r.blocked[1:]
-		// The message is sent without the lock, and new messages must not overtake it.
+		// m is sent without the lock, so retrying keeps new messages from overtaking m.
 		r.retrying = true
 		p.mu.Unlock()
 		r.send(m, admission, nil)
@@ -323,7 +331,8 @@ func (r *route) retry() (bytes int) {
 	return bytes
 }
 
-// reportBacklogLocked tells the link whether messages queue up for a working store.
+// reportBacklogLocked tells the link whether messages are queuing for a store that is merely busy. Under memory pressure, the
+// connection of a backlogged link is not read.
 func (r *route) reportBacklogLocked() {
 	if backlogged := len(r.blocked) > 0 && !r.keepsReading; backlogged != r.backlogged {
 		r.backlogged = backlogged
@@ -331,7 +340,8 @@ func (r *route) reportBacklogLocked() {
 	}
 }
 
-// checkAdmitted applies an admission other than store.Wait to m, and returns it or a rejection of this one message.
+// checkAdmitted runs the checks that need the admission, which must not be store.Wait. It returns the admission, or a rejection
+// that applies only to m.
 func (r *route) checkAdmitted(m *message, admission store.Admission) store.Admission {
 	m.admitted(admission.Queue)
 	if admission.Check != nil && !m.resent {
@@ -348,18 +358,18 @@ func (r *route) checkAdmitted(m *message, admission store.Admission) store.Admis
 	return admission
 }
 
-// send acts on an admission other than store.Wait.
+// send stores, distributes or rejects m according to admission, which must not be store.Wait.
 func (r *route) send(m *message, admission store.Admission, b *endpoint.Batch) {
 	p := r.p
 	admission = r.checkAdmitted(m, admission)
 	switch {
 	case admission.Kind == store.Reject:
 		p.outage.noteLackOfQuorum(admission.Err)
-		p.noteRejection() // before the outcome returns its credit
+		p.noteRejection() // before the outcome returns the message's credit
 		m.Refuse(delivery.Rejected, admission.Err, b)
 	case admission.Kind != store.Durable && m.resent:
-		// Only the store can recognize a duplicate. Direct subscribers may have the message from the edge's first
-		// attempt, so they get no copy, and the outcome says that it may have been seen.
+		// Only the store can recognize a duplicate. Direct subscribers may have the message from the edge's first attempt, so no
+		// copies are made, and the outcome modified says that the message may have been seen.
 		m.Refuse(delivery.Modified, nil, b)
 	case admission.Kind == store.Durable && m.IsLarge():
 		r.storeLarge(m, b)
@@ -368,7 +378,7 @@ func (r *route) send(m *message, admission store.Admission, b *endpoint.Batch) {
 		publish.Receipt = m
 		r.enterUplinkWindow(m)
 		m.AwaitStore()
-		m.Retain() // for the payload, until Done
+		m.Retain() // keep the payload until message.Done
 		m.ChargeStoring(p.memory.Budget)
 		m.skipPacingIfStored()
 		r.distributeStored(m, b)
@@ -384,7 +394,7 @@ func (r *route) storePublish(m *message, payload []byte) store.Publish {
 		Address: r.address.Name, Type: r.publishType(m), Payload: payload, Admitted: true, Wait: m.wait,
 		Key: m.key, Origin: m.origin, Client: m.client, User: m.user,
 	}
-	// A client does not send a presettled message again.
+	// A client does not resend a presettled message, so such a message is withdrawn only if the sender redelivers.
 	if r.p.sender.redelivers || !m.IsSettled() {
 		publish.Cancel = r.p.withdrawn
 	}
@@ -401,21 +411,21 @@ func (r *route) storePublish(m *message, payload []byte) store.Publish {
 // publishType returns the store.Publish.Type of an admitted message.
 func (r *route) publishType(m *message) store.AddressType {
 	if m.noCreate && m.toQueue() && r.p.manager.uplink != nil {
-		// An edge cannot tell whether the queue exists, so it asks its interior router not to create one.
+		// An edge cannot tell whether the queue exists, so the edge asks the interior router not to create the queue.
 		return store.ExistingQueueType
 	}
 	return m.expects
 }
 
-// distribute gives the message to the direct subscribers, or to the balancer of an anycast address. The copies of a
-// message with a delay may be made later or not at all (planCopies). A message that an edge has resent gets none.
+// distribute gives the message to the direct subscribers, or to the balancer of an anycast address. The copies of a message with
+// a delay may be made later or not at all (planCopies). No copies are made of a message that an edge has resent.
 func (r *route) distribute(m *message, b *endpoint.Batch) {
 	m.Publisher = uint32(m.Conn) ^ uint32(m.client)
 	if m.plan == copyLater {
 		r.p.manager.delayed.add(m, r.address.Name, r.p.memory)
 	}
-	// Only wildcard subscribers get copies of a queue's message. Those at an edge get them from the interior router, which
-	// may yet refuse the message.
+	// Only wildcard subscribers get copies of a queue's message. An edge leaves these copies to the interior router, which may
+	// still refuse the message.
 	queue := m.toQueue()
 	noCopiesNow := m.resent || m.plan != copyNow
 	if noCopiesNow || (queue && (r.p.manager.uplink != nil || !r.address.Targets().HasWildcards())) {
@@ -426,7 +436,7 @@ func (r *route) distribute(m *message, b *endpoint.Batch) {
 		m.SkipPacing() // a wildcard subscriber must not slow the queue down
 	}
 	from := table.Source{Edge: m.exclude}
-	// Only reader goroutines pass a batch. The one that retries blocked messages does not, and is shared.
+	// Only reader goroutines pass a batch. The goroutine that retries blocked messages passes nil, and is shared by all users.
 	if b != nil && !r.p.sender.sharesLink && !m.posted {
 		from.Reader = r.p.access.actor.User
 	}
@@ -445,7 +455,7 @@ func (r *route) releaseAddressLocked() {
 	}
 }
 
-// priorityClass returns the class of an AMQP message priority (3.2.1), whose default is 4.
+// priorityClass returns the class of an AMQP message priority (AMQP 3.2.1), whose default is 4.
 func priorityClass(priority uint8) endpoint.Priority {
 	switch {
 	case priority < amqp.DefaultPriority:
@@ -456,7 +466,7 @@ func priorityClass(priority uint8) endpoint.Priority {
 	return endpoint.PriorityNormal
 }
 
-// priorityOf returns the class of a message, from the address's policy or else from its header.
+// priorityOf returns the priority class of a message, from the address's policy or else from the message's header.
 func (r *route) priorityOf(m *message) endpoint.Priority {
 	if r.perMessagePriority {
 		return priorityClass(m.Content.Priority())
@@ -464,7 +474,7 @@ func (r *route) priorityOf(m *message) endpoint.Priority {
 	return priorityClass(r.priority)
 }
 
-// refuseBlocked ends the waiting messages that match.
+// refuseBlocked removes and refuses the waiting messages for which match returns true.
 func (r *route) refuseBlocked(kind delivery.Kind, err *amqp.Error, match func(*message) bool) {
 	var removed []*message
 	r.p.mu.Lock()

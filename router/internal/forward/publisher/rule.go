@@ -17,23 +17,26 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// ruleLink is the additional state of a publisher that is a forwarding rule, and brings messages from another cluster.
-// ../bridge/DESIGN.md describes the protocol. It is owned by the connection's reader goroutine.
+// ruleLink is the additional state of a publisher whose sender is a forwarding rule, which brings messages from another cluster.
+// The connection's reader goroutine owns the state. router/internal/bridge/DESIGN.md describes the protocol.
 type ruleLink struct {
-	cluster         [16]byte // scoped to the link's user, so that no other user can make its messages look like duplicates
-	user            [16]byte // likewise for the name of its backlog, which outlasts the cluster
+	// A digest of the source cluster and the link's user, so that no other user can make the rule's messages look like
+	// duplicates.
+	cluster [16]byte
+	// A digest of the user alone. It scopes the backlog's name, which stays the same if the source cluster is replaced.
+	user            [16]byte
 	pattern         string
 	permitted       []string // model.Origin.Patterns
 	reverseBacklogs []string
 
-	// The subscription of the last message, and its model.Origin.Source.
+	// The source subscription of the last message, and that subscription's cached model.Origin.Source.
 	subscription uint64
 	source       model.Digest
 
-	watches []func() bool // a store.Store.WatchPattern for each of permitted; guarded by Publisher.mu instead
+	watches []func() bool // A store.Store.WatchPattern for each pattern in permitted. Unlike the other fields, guarded by Publisher.mu.
 }
 
-// These bound wire.PropForwardReverseBacklogs, which goes to the store with every message.
+// These limits bound wire.PropForwardReverseBacklogs, which goes to the store with every message.
 const (
 	maxReverseBacklogs      = 32
 	maxReverseBacklogsBytes = 2 << 10
@@ -76,12 +79,14 @@ func (mgr *Manager) SenderOf(l *endpoint.Receiver, target *amqp.Target) (Sender,
 	}), nil
 }
 
-// setPermissions limits the reports of drops to the addresses that the user may forward to (G13).
+// setPermissions computes permitted, which limits the rule's drop reports to the addresses that the user may forward to (G13).
 func (l *ruleLink) setPermissions(permissions *auth.Permissions) {
 	l.permitted = narrow(narrow([]string{l.pattern}, permissions, auth.Send), permissions, auth.Forward)
 }
 
-// watchSubscriptions must follow setPermissions. A subscription that the rule may not send to does not end its wait.
+// watchSubscriptions sets up the watches for isSubscribed, and must follow setPermissions. The rule's messages are refused until
+// a subscription overlaps a watched pattern (see refusal). Only permitted patterns are watched, so that a subscription that the
+// rule may not send to does not count.
 func (l *ruleLink) watchSubscriptions(st store.Store) {
 	l.watches = nil
 	for _, pattern := range l.permitted {
@@ -93,7 +98,7 @@ func (l *ruleLink) isSubscribed() bool {
 	return slices.ContainsFunc(l.watches, func(overlaps func() bool) bool { return overlaps() })
 }
 
-// narrow replaces each pattern on which an action is not wholly permitted with its permitted parts.
+// narrow returns the parts of the patterns on which action is permitted.
 func narrow(patterns []string, permissions *auth.Permissions, action auth.Action) (narrowed []string) {
 	for _, pattern := range patterns {
 		if permissions.Check(action, pattern) == nil {
@@ -110,8 +115,8 @@ func narrow(patterns []string, permissions *auth.Permissions, action auth.Action
 	return slices.Compact(narrowed)
 }
 
-// refusal returns an error if a message with this admission must stay at the cluster that forwards it. Otherwise the
-// message is a publish like any other.
+// refusal returns an error if a message with this admission must stay in the source cluster's backlog. Otherwise the message is
+// treated like any other publish.
 func (l *ruleLink) refusal(a *store.Admission) *amqp.Error {
 	isDirect := a.Kind == store.Direct
 	isRemovedQueue := a.Kind == store.Reject && a.Err.Condition == amqp.ErrCondResourceDeleted
@@ -125,7 +130,7 @@ func (l *ruleLink) refusal(a *store.Admission) *amqp.Error {
 	return nil
 }
 
-// read scans a message into s, sets its origin, and returns its address.
+// read scans a forwarded message into s, sets m.origin, and returns the message's address.
 func (l *ruleLink) read(m *message, s *amqp.Sections) (address string, _ error) {
 	if m.posting != nil {
 		return "", errors.New("a forwarded message cannot be part of a transaction")
@@ -162,7 +167,7 @@ func (p *Publisher) relayForwarded(m *message, b *endpoint.Batch) {
 		return
 	}
 	if invalid := cmp.Or(naming.CheckPublishable(address), naming.CheckAddress(address)); invalid != nil {
-		// This condition tells the rule that waiting would not help.
+		// amqp:not-allowed tells the rule that a retry would not help.
 		m.Refuse(delivery.Rejected, amqp.Errorf(amqp.ErrCondNotAllowed, "%s", invalid.Description), b)
 		return
 	}
@@ -174,11 +179,13 @@ func (p *Publisher) relayForwarded(m *message, b *endpoint.Batch) {
 	p.relayTo(address, m, &s, b)
 }
 
-// copiesAwaitStore reports whether non-durable subscribers get the message only once the store has taken it. A forwarding rule
-// repeats a refused message, and they would get every attempt (G5). A stream is not kept for that long.
+// copiesAwaitStore reports whether non-durable subscribers get the message only after the store's result. A forwarding rule
+// resends a refused message, so subscribers would otherwise get a copy of every attempt (G5). A stream is exempt, because its
+// bytes are not kept that long.
 func (m *message) copiesAwaitStore() bool { return m.origin != nil && !m.IsStream() }
 
-// distributeStored distributes a message that is about to be stored, or leaves that to distributeAfter.
+// distributeStored distributes a message that is about to be stored. If the copies await the store, distributeAfter does so
+// later.
 func (r *route) distributeStored(m *message, b *endpoint.Batch) {
 	if m.copiesAwaitStore() {
 		r.awaitingStore.Add(1)
@@ -198,7 +205,8 @@ func (r *route) distributeAfter(m *message, result store.Result) {
 	}
 }
 
-// relayNotice passes a notice to the store. It has no address, and no subscriber gets a copy.
+// relayNotice passes a notice to the store. A notice only reports the state of the rule's subscription, such as drops. It has no
+// address, and no subscriber gets a copy.
 func (p *Publisher) relayNotice(m *message, s *amqp.Sections, b *endpoint.Batch) {
 	l := p.sender.rule
 	value, err := s.DeliveryAnnotation(wire.AnnotationBacklog)
@@ -213,7 +221,7 @@ func (p *Publisher) relayNotice(m *message, s *amqp.Sections, b *endpoint.Batch)
 		m.Refuse(delivery.Rejected, amqp.Errorf(amqp.ErrCondUnauthorizedAccess,
 			"the user may forward to no address of %q; give it the permissions send and forward", l.pattern), b)
 	case !isSubscribed:
-		// The rule sends it again, so the first subscription gets the report.
+		// The rule resends a released notice, so the first subscription to be created gets the report.
 		m.Refuse(delivery.Released, nil, b)
 	default:
 		origin := m.origin
@@ -222,7 +230,7 @@ func (p *Publisher) relayNotice(m *message, s *amqp.Sections, b *endpoint.Batch)
 	}
 }
 
-// noticeReceipt settles a notice. Repeating one is harmless, so an unknown result need not end the link.
+// noticeReceipt settles a notice. Notices are idempotent, so an unknown result need not end the link.
 type noticeReceipt struct{ notice *message }
 
 func (r noticeReceipt) Done(result store.Result) {

@@ -7,42 +7,46 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// Sender states all that differs by the kind of sender at the other end of a publisher's link. The zero value is an ordinary
-// client. [EdgeSender], [BridgeSender] and [Manager.SenderOf] return the other kinds. A value serves only one link.
+// Sender lists the behavior that depends on the kind of sender at the other end of a publisher's link. The zero value is an
+// ordinary client. [EdgeSender], [BridgeSender] and [Manager.SenderOf] return the other kinds. A Sender serves only one link.
 //
-// It is not an interface, because each message consults it several times, and must not escape to the heap for that.
+// Sender is not an interface, because it is consulted several times per message, and the calls must not cause an escape to the
+// heap.
 type Sender struct {
-	// sharesLink says that the link carries the messages of many clients and users. So no message may end the link or hold it
-	// back, each is charged to its own user, and the clients outlive the link.
+	// sharesLink says that the link carries the messages of many clients and users. Therefore no single message may detach or
+	// pause the link, each message is charged to its own user, and the clients outlive the link.
 	sharesLink bool
-	// tagsMessages says that each delivery tag gives the message's user, its deduplication key and its wait (edge.go).
+	// tagsMessages says that each delivery tag gives the message's user, deduplication key and store.OutageWait (edge.go).
 	tagsMessages bool
-	// validates says that the sender has checked that its messages are well-formed.
+	// validates says that the sender has already checked that the messages are well-formed.
 	validates bool
-	// mergesOutcomes says that the sender has receivers of its own. It decides what the publisher is told, and when it has timed out.
+	// mergesOutcomes says that the sender has receivers of its own. The sender therefore decides which outcome the original
+	// publisher gets, and whether that publisher has timed out.
 	mergesOutcomes bool
-	// acceptedElsewhere exempts messages from the cap on their head, which applies where they are first published.
-	// They may have grown since, for example as dead letters.
+	// acceptedElsewhere exempts messages from the size limit on the head, which applies where a message is first published. The
+	// head may have grown since, for example when the message became a dead letter.
 	acceptedElsewhere bool
 
 	// needsReceiver says that only the store or a subscriber may accept a message, whatever the policy says.
 	// A subscriber's rejection then has wire.InfoBySubscriber.
 	needsReceiver bool
-	// redelivers says that the sender keeps every message that has no outcome, and delivers it again on its next link.
+	// redelivers says that the sender keeps every message that has no outcome, and resends the message on the next link.
 	redelivers bool
 	// storeUser, if set, replaces each message's user in the store.
 	storeUser string
 	// discardsUnmatched is model.BrokerRule.DiscardUnmatched.
 	discardsUnmatched bool
 
-	// namesOrigins says that each message names its address and its origin in another cluster, which identifies it (rule.go).
+	// namesOrigins says that each message names its address and its origin in another cluster. The origin identifies the message
+	// for deduplication (rule.go).
 	namesOrigins bool
-	// retries says that the sender repeats refused messages itself, so they do not wait here during an outage.
+	// retries says that the sender resends refused messages, so messages do not wait here during an outage.
 	retries bool
-	// reportsDiscards says that the sender must learn of an accepted message that had no receiver, because its publishers cannot.
+	// reportsDiscards says that the sender must be told when an accepted message had no receiver (wire.StateDiscarded), because
+	// the original publishers cannot find out.
 	reportsDiscards bool
 
-	// The state of the sender's protocol, if it has one. Only this file, edge.go and rule.go use it.
+	// The state of the sender's protocol, if any. Only this file, edge.go and rule.go use these fields.
 	edge *edgeLink
 	rule *ruleLink
 }
@@ -68,7 +72,8 @@ func ruleSender(link *ruleLink) Sender {
 	return Sender{acceptedElsewhere: true, namesOrigins: true, retries: true, reportsDiscards: true, rule: link}
 }
 
-// identifiesMessages reports whether a message already has what deduplicates it, whatever its message-id.
+// identifiesMessages reports whether the sender's protocol identifies each message for deduplication, regardless of the
+// message-id.
 func (s *Sender) identifiesMessages() bool { return s.tagsMessages || s.namesOrigins }
 
 // attached prepares for a link whose attach is pending. address is empty for an anonymous link.
@@ -91,7 +96,7 @@ func (s *Sender) sendsOneMessage() bool { return s.edge != nil && s.edge.large }
 // followsAdmission reports whether the sender admits messages itself, and so needs reportAdmission.
 func (s *Sender) followsAdmission() bool { return s.edge != nil }
 
-// reportAdmission passes on the store's admission for an address, if the sender follows it. Publisher.mu must be held.
+// reportAdmission sends the store's admission for an address to the sender, if followsAdmission. Publisher.mu must be held.
 func (s *Sender) reportAdmission(address string, a store.Admission) {
 	if s.followsAdmission() {
 		s.edge.reportAdmission(address, a)

@@ -14,12 +14,13 @@ type Status struct {
 	Waiting  int    // messages that wait for the store's admission
 	Withheld uint32 // credit that is withheld because of pressure
 	Pressure store.PressureLevel
-	// StalledSince and StallReason say since when and why the publisher cannot send freely. Both are zero if it can.
+	// StalledSince and StallReason say since when and why the publisher cannot send freely. Both are zero if the publisher is not
+	// stalled.
 	StalledSince time.Time
 	StallReason  string
 }
 
-// Status returns a snapshot of the publisher. link is a snapshot of its link.
+// Status returns a snapshot of the publisher. link is a snapshot of the publisher's link.
 func (p *Publisher) Status(link *endpoint.LinkInfo) (s Status) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -14,7 +14,7 @@ type incomingStreams struct {
 	mu  sync.Mutex
 	all map[*endpoint.Stream]progress
 
-	fullEdges map[*endpoint.Budget]bool // those that had no memory at the last tick; see freeEdgeMemory
+	fullEdges map[*endpoint.Budget]bool // edges that had no memory at the last tick; see freeEdgeMemory
 }
 
 type progress struct {
@@ -35,8 +35,8 @@ func (s *incomingStreams) remove(in *endpoint.Stream) {
 	delete(s.all, in)
 }
 
-// detachStalled detaches publishers that have stopped in the middle of a message, because the message blocks every link
-// on which it is being sent. Time during which the router itself applies backpressure does not count.
+// detachStalled detaches publishers that have stopped in the middle of a message, because the unfinished message blocks every
+// link on which a copy is being sent. Time during which the router itself applies backpressure does not count.
 func (s *incomingStreams) detachStalled(now time.Time, timeout time.Duration) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -50,8 +50,9 @@ func (s *incomingStreams) detachStalled(now time.Time, timeout time.Duration) {
 	}
 }
 
-// freeEdgeMemory frees memory for each edge that has had none for two ticks in a row. All users of an edge share its
-// connection, which is not read meanwhile (G15). The user with the most unfinished messages loses all of them but one.
+// freeEdgeMemory frees memory for each edge that has been out of memory for two ticks in a row. All users of an edge share one
+// connection, which is not read while the memory is exhausted (G15). The user with the most unfinished messages keeps one
+// message, and the links of that user's other messages are detached.
 func (s *incomingStreams) freeEdgeMemory() {
 	type edgeUser struct {
 		edge *endpoint.Budget
@@ -76,7 +77,7 @@ func (s *incomingStreams) freeEdgeMemory() {
 	wasFull := s.fullEdges
 	s.fullEdges = map[*endpoint.Budget]bool{}
 	for edge, key := range heaviest {
-		const margin = 2 // percent; the reader resumes for a moment whenever a little is freed
+		const margin = 2 // In percent. The margin is needed because the reader resumes briefly whenever a little memory is freed.
 		if edge.HasRoom(margin) {
 			continue
 		}

@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// TakesBundles reports whether the client gets each message of a run, settled and unchanged. The result never changes.
+// TakesBundles reports whether the client gets every message of a bundle, settled and unchanged. The result never changes.
 func (s *Subscriber) TakesBundles() bool { return s.takesBundles }
 
 func takesBundles(s *Subscriber) bool {
@@ -17,7 +17,7 @@ func takesBundles(s *Subscriber) bool {
 	return s.mode != amqp.SenderUnsettled && !s.HasSelector() && !s.wildcard && !mayBeTooLarge
 }
 
-// sendBundleLocked sends the messages of a run for as long as the link takes them. It updates c, and reports whether none is left.
+// sendBundleLocked sends as many messages of a bundle as the link accepts. It updates c, and reports whether no message is left.
 func (s *Subscriber) sendBundleLocked(c *buffer.Copy, b *endpoint.Batch) (done bool) {
 	d := c.Delivery
 	var payloads [wire.MaxBundleMessages][]byte
@@ -44,10 +44,10 @@ func (s *Subscriber) sendBundleLocked(c *buffer.Copy, b *endpoint.Batch) (done b
 	return c.Messages == 0
 }
 
-// sendWithGapLocked sends one message of a run with the report of the gap. If it returns false, it has sent nothing.
+// sendWithGapLocked sends one message of a bundle with the gap report attached. It returns false if nothing was sent.
 func (s *Subscriber) sendWithGapLocked(bundle *endpoint.Message, message []byte, b *endpoint.Batch) bool {
 	if s.Link.Credit() == 0 {
-		return false // the head would be encoded in vain
+		return false // without credit, encoding the head would be wasted work
 	}
 	out := endpoint.Outgoing{Message: bundle, Settled: true}
 	head, tail := content.BundledMessageWithGap(message, s.gap.annotation(s.opts.Source.Address, s.dropped))

@@ -8,26 +8,27 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 )
 
-// visitWork is the least time that it takes to consider a client.
+// visitWork is the minimum estimated time to apply one subscriber's filters.
 const visitWork = 100 * time.Nanosecond
 
-// messageFilter applies the filters of several clients to one message, which it scans at most once. Its user holds a reference to
-// the message, and must release the filter.
+// messageFilter applies the filters of several clients to one message, and scans the message at most once. The caller holds a
+// reference to the message, and must call release.
 type messageFilter struct {
 	d       *delivery.Delivery
 	message *selector.Message // nil until a client has a selector
 }
 
-// selectorMessages spares the messages that meet no selector the cost of clearing a selector.Message.
+// selectorMessages pools selector.Message values, so that a message that meets no selector avoids the cost of zeroing such a
+// value.
 var selectorMessages = sync.Pool{New: func() any { return new(selector.Message) }}
 
-// passes reports whether the message passes a client's filters, and estimates how long that took.
+// passes reports whether the message passes a client's filters, and estimates how long the check took.
 func (f *messageFilter) passes(s *Subscriber) (passes bool, work time.Duration) {
 	if s.opts.NoLocal != 0 && s.opts.NoLocal == f.d.Conn {
 		return false, visitWork
 	}
 	if f.d.IsBundle() && !s.takesBundles {
-		// The run would have been split for this client, so that has attached since the run's messages arrived.
+		// The bundle would have been split for this client, so the client must have attached after the bundle's messages arrived.
 		return false, visitWork
 	}
 	if !s.HasSelector() {
@@ -50,10 +51,10 @@ func (f *messageFilter) release() {
 	}
 }
 
-// HasSelector reports whether Selects can be costly.
+// HasSelector reports whether the client has a selector, which can make Selects costly.
 func (s *Subscriber) HasSelector() bool { return s.opts.Selector != nil }
 
-// Selects reports whether d passes the client's filters. The caller must hold a reference.
+// Selects reports whether d passes the client's filters. The caller must hold a reference to d.
 func (s *Subscriber) Selects(d *delivery.Delivery) bool {
 	filter := messageFilter{d: d}
 	defer filter.release()

@@ -9,12 +9,15 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 )
 
-// gap is the dropped copies that the client has not been told about. The next message that is sent reports them (G6), although
-// it is usually older than they are: if the report waited behind the buffer, it would need a message that may never be published.
+// gap counts the dropped copies that have not been reported to the client yet. The report is attached to the next message that is
+// sent (G6), so the report usually arrives before the point where messages are missing. For example, if messages 1 to 1,000 fill
+// the buffer and the next 5 are dropped, message 1 carries the report. A report that waited behind the buffer would need a later
+// message, which may never be published.
 type gap struct {
 	messages uint64
 	causes   map[delivery.Cause]uint64
-	// knownLost is how many of the messages are known to be accepted and not received. The others make the gap an upper bound.
+	// knownLost is how many of the messages are known to be accepted and not received. If knownLost is less than messages, the
+	// gap is reported as an upper bound.
 	knownLost uint64
 }
 
@@ -36,7 +39,8 @@ func (s *Subscriber) hasGapLocked() bool {
 	return s.gap.messages > 0
 }
 
-// countGroupDropsLocked adds what the worker has dropped for the whole group. The worker has no time to tell each member.
+// countGroupDropsLocked adds to the gap the messages that the worker has dropped for the whole group. The worker only increments
+// Group.dropped, because updating each member would take too long.
 func (s *Subscriber) countGroupDropsLocked() {
 	if s.group == nil {
 		return
@@ -46,13 +50,13 @@ func (s *Subscriber) countGroupDropsLocked() {
 	s.groupDropped = dropped
 }
 
-// annotateLocked adds the gap to a copy of d, and reports whether it could. Otherwise the gap waits for a later message.
+// annotateLocked attaches the gap report to out, a copy of d. If it returns false, the report waits for a later message.
 func (s *Subscriber) annotateLocked(out *endpoint.Outgoing, d *delivery.Delivery) bool {
 	if d.IsStream() {
-		return false // it may be aborted, and the report would be lost with it
+		return false // a stream may be aborted, which would lose the report
 	}
 	if s.Link.Credit() == 0 {
-		return false // the head would be encoded in vain
+		return false // without credit, encoding the head would be wasted work
 	}
 	head, tail := d.Content.WithGap(out.Prefix, s.gap.annotation(s.opts.Source.Address, s.dropped))
 	return s.replaceHead(out, head, tail)

@@ -9,27 +9,28 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 )
 
-// A link carries one message at a time, so a streamed message that arrives slowly holds up everything behind it. Most
-// messages cannot do that, because the publisher's router reads them ahead and forwards them when they are complete.
+// A link carries one message at a time, so a stream that arrives slowly blocks every later message on the subscriber's link. Most
+// messages are not streamed, because the publisher's router reads ahead and forwards complete messages.
 //
-// A larger one may keep another user's messages waiting for maxSlowTicks (G15). Then the subscriber's copy is aborted and
-// counted as dropped. Time counts only while the subscriber has everything that has arrived, so a subscriber that is
-// itself the bottleneck loses nothing. Neither does one that waits only for messages of the same user.
+// A stream may keep another user's messages waiting for maxSlowTicks, about 2 s (G15). Then the subscriber's copy is aborted and
+// counted as dropped, and the stream's user is in cooldown for Window.Timeout, 10 s by default. Time counts only while the
+// subscriber has received all bytes that have arrived, so a subscriber that is itself the bottleneck loses nothing. Nothing is
+// aborted either if all waiting messages come from the stream's own user.
 //
-// The publisher is not detached, because its message may also go to the store and to other subscribers.
+// The publisher is not detached, because the message may also go to the store and to other subscribers.
 
-// maxSlowTicks is for how many router ticks a slow stream may hold up other users: between 1.5 and 2 seconds.
+// maxSlowTicks is for how many router ticks a slow stream may block other users: between 1.5 and 2 seconds.
 const maxSlowTicks = 4
 
-// slowStreams is what a subscriber knows about slow publishers.
+// slowStreams is a subscriber's record of the publishers whose streams arrive slowly.
 type slowStreams struct {
-	ticks int // for which other users have waited behind a stream that had nothing to send
-	// cooldownUntil holds the users whose stream was aborted. For a while their unfinished streams are not started, because
-	// each would hold up the others again.
+	ticks int // ticks that other users have waited behind a stream with nothing to send
+	// cooldownUntil holds the users whose stream was aborted, and the end of each cooldown. During the cooldown the user's
+	// unfinished streams are dropped, because each stream would block the other users again.
 	cooldownUntil map[delivery.UserID]time.Time
 }
 
-// isInCooldown reports whether d is an unfinished stream of a user whose last one was too slow.
+// isInCooldown reports whether d is an unfinished stream of a user who is in cooldown.
 func (s *slowStreams) isInCooldown(d *delivery.Delivery) bool {
 	if !d.IsStream() || len(s.cooldownUntil) == 0 {
 		return false
@@ -37,13 +38,14 @@ func (s *slowStreams) isInCooldown(d *delivery.Delivery) bool {
 	return time.Now().Before(s.cooldownUntil[d.User]) && !d.Stream().Complete()
 }
 
-// checkLargeLocked follows the large messages that the link is writing. It is called once per tick.
+// checkLargeLocked checks the progress of the large messages that the link is writing. It is called once per tick.
 func (s *Subscriber) checkLargeLocked(now time.Time) {
 	progressed := s.writer.Progressed(now)
 	streams := s.writer.Streams()
 	waitsForPublisher := len(streams) > 0 && streams[0].Tap.Lag() == 0
 	if progressed || waitsForPublisher {
-		// Reading one message can take longer than a subscriber stays active. Publishers must wait instead of overflowing its buffer.
+		// Reading one message can take longer than ActiveTicks. Keep the subscriber active, so that publishers wait instead of
+		// overflowing the buffer.
 		s.touchLocked()
 	}
 	if progressed && len(streams) == 0 {
@@ -60,10 +62,12 @@ func (s *Subscriber) checkLargeLocked(now time.Time) {
 	s.readsLarge = unwritten > 0 || len(s.writer.Streams()) > 0
 }
 
-// abortIfSlowLocked counts a tick in which the first stream has held up other users, and aborts its user's streams after too many.
+// abortIfSlowLocked counts a tick in which the first stream has blocked other users. After maxSlowTicks it aborts the unfinished
+// streams of that stream's user.
 func (s *Subscriber) abortIfSlowLocked(streams []delivery.StreamCopy, now time.Time) {
 	s.slow.ticks++
-	// Publishers do not wait for every subscriber, so the buffer may not last for the full time.
+	// Publishers do not wait for every subscriber, so the buffer could overflow before maxSlowTicks. Abort early if the buffer is
+	// a quarter full.
 	bufferIsFilling := !s.buffer.Fits(&buffer.Copy{Messages: 1}, 4)
 	if s.slow.ticks < maxSlowTicks && !bufferIsFilling {
 		return
@@ -75,7 +79,7 @@ func (s *Subscriber) abortIfSlowLocked(streams []delivery.StreamCopy, now time.T
 	}
 	maps.DeleteFunc(s.slow.cooldownUntil, func(_ delivery.UserID, end time.Time) bool { return end.Before(now) })
 	s.slow.cooldownUntil[user] = now.Add(s.buffer.Window.Timeout)
-	// The last copy goes first, or the link would start on it when the current one is aborted.
+	// Abort in reverse order, or the link would start the next copy when the current copy is aborted.
 	for _, c := range slices.Backward(streams) {
 		if unfinished := c.User == user && !c.In.Complete(); unfinished && s.writer.Abort(c) {
 			s.countDropped(delivery.DropSlowPublisher, 1)

@@ -7,19 +7,21 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 )
 
-// maxRedeliveryFailures is how often a topic subscriber may fail one message. A non-durable subscriber has no
-// max-deliveries, and a message that it always rolls back would block it.
+// maxRedeliveryFailures is how often a topic subscriber may fail one message. A non-durable subscriber has no max-deliveries, so
+// a poison message that the client always rolls back would otherwise block the subscriber.
 const maxRedeliveryFailures = 10
 
-// EnableRedelivery has the subscriber send topic messages again that the client releases or modifies from now on. Connections
-// that use transactions need that: a rollback must not lose messages, and Qpid JMS releases its whole prefetch with it.
+// EnableRedelivery makes the subscriber redeliver the topic messages that the client releases or modifies after this call.
+// Connections that use transactions need redelivery, because a rollback must not lose messages, and Qpid JMS also releases its
+// whole prefetch on a rollback.
 func (s *Subscriber) EnableRedelivery() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.redelivers = true
 }
 
-// sendOwnLocked is sendLocked for a copy that returns to the subscriber's own buffer, if it returns at all.
+// sendOwnLocked calls sendLocked for a topic's copy. With redelivery enabled, a copy that the client gives back returns to the
+// subscriber's own buffer.
 func (s *Subscriber) sendOwnLocked(c *buffer.Copy, b *endpoint.Batch) bool {
 	if !s.redelivers || !c.Delivery.OnEnqueue || c.Delivery.IsBundle() {
 		done, _ := s.sendLocked(c, nil, b)
@@ -33,7 +35,7 @@ func (s *Subscriber) sendOwnLocked(c *buffer.Copy, b *endpoint.Batch) bool {
 	return done
 }
 
-// redelivery is the Receipt of a topic's message.
+// redelivery is the Receipt of a topic message that may be redelivered.
 type redelivery struct {
 	subscriber *Subscriber
 	copy       buffer.Unsettled // guarded by the subscriber's lock

@@ -8,9 +8,9 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Receipt gets the outcome of a copy that can be delivered again.
+// Receipt gets the outcome of a copy that can be redelivered.
 type Receipt interface {
-	// Settled is called once, without the subscriber's lock. lost reports that the link has ended instead.
+	// Settled is called once, without the subscriber's lock. lost reports that the link ended before the client settled the copy.
 	Settled(outcome amqp.DeliveryState, lost bool, b *endpoint.Batch)
 }
 
@@ -22,7 +22,7 @@ func (s *Subscriber) TrySend(d *delivery.Delivery, b *endpoint.Batch) (sent, uns
 	return s.TrySendCopy(&buffer.Copy{Delivery: d, Messages: 1}, nil, b)
 }
 
-// TrySendCopy is like TrySend for a copy from the caller's buffer. If it is unsettled, receipt gets its outcome.
+// TrySendCopy is like TrySend for a copy from the caller's buffer. If the copy is sent unsettled, receipt gets the outcome.
 func (s *Subscriber) TrySendCopy(c *buffer.Copy, receipt Receipt, b *endpoint.Batch) (sent, unsettled bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -42,12 +42,13 @@ func (s *Subscriber) Capacity(limit int) int {
 	return int(min(s.Link.Credit(), uint32(limit)))
 }
 
-// presettles reports whether the client gets d settled. If the link leaves the choice, it gets d as it was published.
+// presettles reports whether the client gets d settled. In sender settle mode mixed, the copy is settled if d was published
+// settled.
 func (s *Subscriber) presettles(d *delivery.Delivery) bool {
 	return s.mode == amqp.SenderSettled || (s.mode == amqp.SenderMixed && d.Presettled)
 }
 
-// sendLocked sends a copy. done is false if the copy must wait, and true if it was sent or has ended unsent.
+// sendLocked sends a copy. done is false if the copy must wait, and true if the copy was sent, dropped or withdrawn.
 func (s *Subscriber) sendLocked(c *buffer.Copy, receipt Receipt, b *endpoint.Batch) (done, unsettled bool) {
 	d := c.Delivery
 	if d.IsBundle() {
@@ -115,7 +116,8 @@ func (s *Subscriber) setPayload(out *endpoint.Outgoing, c *buffer.Copy) {
 	s.replaceHead(out, head, tail)
 }
 
-// replaceHead gives a copy a head of its own. It returns false if head is nil, or would make the message too large for the client.
+// replaceHead gives a copy a private head instead of the shared prefix. It returns false if head is nil, or would make the
+// message too large for the client.
 func (s *Subscriber) replaceHead(out *endpoint.Outgoing, head, tail []byte) bool {
 	limit := s.Link.MaxMessageSize()
 	isTooLarge := limit != 0 && uint64(len(head)+len(tail)) > limit
@@ -128,13 +130,15 @@ func (s *Subscriber) replaceHead(out *endpoint.Outgoing, head, tail []byte) bool
 	return true
 }
 
-// maxPrefetch is how many unsettled copies in a row count as taken when they are sent. Later ones count when they are settled.
+// maxPrefetch is how many unsettled copies in a row count as taken, for pacing, as soon as they are sent. Until the client's next
+// outcome, further copies count as taken only when settled.
 const maxPrefetch = 250
 
-// setCookieLocked says what the outcome of a copy concerns. A client may never settle, so its copy either pays for the Delivery or
-// does not keep it in memory.
+// setCookieLocked sets the cookie that Outcome gets back for an unsettled copy: the receipt, the Delivery or nothing. A client
+// may never settle, so a copy whose cookie keeps the Delivery in memory is charged for the Delivery.
 func (s *Subscriber) setCookieLocked(out *endpoint.Outgoing, d *delivery.Delivery, receipt Receipt) {
-	// A client that has settled nothing for even longer is not the fastest subscriber.
+	// A client that has settled nothing for 4*maxPrefetch copies is not the fastest subscriber, so further copies are not
+	// tracked.
 	prefetches := s.sinceOutcome >= maxPrefetch && s.sinceOutcome < 4*maxPrefetch
 	switch {
 	case receipt != nil:
@@ -153,7 +157,7 @@ func (s *Subscriber) paceLocked(d *delivery.Delivery, unsettled bool, b *endpoin
 	if unsettled {
 		s.sinceOutcome++
 	}
-	// A client that only fills its prefetch and settles nothing must not set the pace for subscribers that do read.
+	// A client that only fills its prefetch and settles nothing must not set the pace for subscribers that really consume.
 	if reads := !unsettled || s.sinceOutcome <= maxPrefetch; reads {
 		s.markTaken(d, b)
 	}
@@ -172,7 +176,8 @@ func (s *Subscriber) tooManyUnsettledLocked() bool {
 
 func (s *Subscriber) addUnsettledLocked(n int) {
 	s.unsettled += n
-	s.opts.UnsettledBound.Add(int64(n)) // other subscribers notice a change at their next outcome, or at the next tick
+	// Other subscribers that share the bound notice the change at their next outcome, or at the next tick.
+	s.opts.UnsettledBound.Add(int64(n))
 }
 
 // Outcome handles a state change of a copy that was sent unsettled.
@@ -196,7 +201,7 @@ func (s *Subscriber) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 
 	switch receipt, _ := out.Cookie.(Receipt); {
 	case receipt != nil && out.Aborted:
-		// Either the publisher has aborted the stream, or its loss has been counted. It cannot come again.
+		// Either the publisher has aborted the stream, or the drop has already been counted. A stream cannot be redelivered.
 		receipt.Settled(amqp.Rejected{}, true, b)
 	case receipt != nil:
 		receipt.Settled(s.outcomeOf(out), out.Lost, b)
@@ -213,7 +218,7 @@ func (s *Subscriber) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 	}
 }
 
-// Retire applies the outcome that a transaction has kept for the copy with the given cookie.
+// Retire applies the outcome that a transaction has deferred for the copy with the given cookie.
 func (s *Subscriber) Retire(cookie any, outcome amqp.DeliveryState) {
 	s.Outcome(&endpoint.Outcome{Cookie: cookie, State: outcome, Final: true, Sent: true}, nil)
 }
@@ -234,11 +239,11 @@ func (s *Subscriber) outcomeOf(out *endpoint.Outcome) amqp.DeliveryState {
 	case out.Lost && !out.Sent:
 		return amqp.Released{} // the copy was never written
 	case s.opts.Source.DefaultOutcome != nil && !out.Aborted:
-		return s.opts.Source.DefaultOutcome // the client has chosen what a missing outcome means (3.5.3)
+		return s.opts.Source.DefaultOutcome // the client has chosen what a missing outcome means (AMQP 3.5.3)
 	case out.Lost:
-		return amqp.Modified{DeliveryFailed: true} // the client may have seen it
+		return amqp.Modified{DeliveryFailed: true} // the client may have seen the message
 	case out.State != nil:
 		return amqp.Released{} // not a valid outcome for a subscriber
 	}
-	return amqp.Accepted{} // settled without a state: the client has it
+	return amqp.Accepted{} // settled without a state: the client has the message
 }

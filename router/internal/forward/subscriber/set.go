@@ -14,22 +14,23 @@ import (
 // TickInterval is how often Set.Tick must be called.
 const TickInterval = 500 * time.Millisecond
 
-// ActiveTicks is how many ticks a subscriber stays active after it took a message: between 1 and 1.5 seconds.
+// ActiveTicks is how many ticks a subscriber stays active after taking a message: between 1 and 1.5 seconds.
 const ActiveTicks = 3
 
-// Set is what the subscribers of one router share. The exported fields are required, and must not change.
+// Set holds the state that the subscribers of one router share. The exported fields are required, and must not change.
 type Set struct {
-	Window      buffer.Window // of each subscriber
+	Window      buffer.Window // bounds each subscriber's buffer
 	ActiveTicks int64
 	Memory      *buffer.MemoryMonitor
 	Metrics     *delivery.Metrics
 
-	ticks   atomic.Int64              // a coarse clock: counts calls of Tick
-	watched syncutil.Set[*Subscriber] // those with buffered or large copies; its lock is taken after a subscriber's
+	ticks atomic.Int64 // a coarse clock: counts calls of Tick
+	// Subscribers with buffered or large copies, which Tick visits. The set's lock is taken after Subscriber.mu.
+	watched syncutil.Set[*Subscriber]
 	workers sync.WaitGroup
 }
 
-// Tick advances the clock by which subscribers become idle, and applies their timeouts.
+// Tick advances the clock by which subscribers become idle, and applies the subscribers' timeouts.
 func (set *Set) Tick(now time.Time) {
 	set.ticks.Add(1)
 	for _, s := range set.watched.List() {
@@ -37,7 +38,7 @@ func (set *Set) Tick(now time.Time) {
 	}
 }
 
-// Go runs work for subscribers on a new goroutine. f must return soon after they have left.
+// Go runs work for subscribers on a new goroutine. f must return soon after these subscribers have closed.
 func (set *Set) Go(f func()) { set.workers.Go(f) }
 
 // Wait waits for all functions that were passed to Go.
@@ -53,7 +54,7 @@ func (set *Set) Touch(a *Activity) {
 	}
 }
 
-// IsActive reports whether publishers wait for a receiver.
+// IsActive reports whether a receiver was touched within the last ActiveTicks. Publishers wait only for active receivers.
 func (set *Set) IsActive(a *Activity) bool { return set.ticks.Load() < a.until.Load() }
 
 // Each unsettled copy costs memory, so a client with this many is treated as having no credit.

@@ -1,8 +1,8 @@
 // Package subscriber sends direct messages to the non-durable receivers of clients.
 //
-// A [Subscriber] gets messages in two ways. A topic offers it copies, through its [Group], and those for which the client has no
-// credit wait in its buffer. A temporary queue or an anycast balancer keeps its messages, and sends one only if the client takes
-// it at once.
+// A [Subscriber] gets messages in two ways. A topic offers copies through the subscriber's [Group], and a copy waits in the
+// subscriber's buffer if the client has no credit. A temporary queue or an anycast balancer buffers the messages itself, and
+// passes a message to the subscriber only if the client can take the message at once.
 package subscriber
 
 import (
@@ -21,11 +21,11 @@ import (
 
 // Options describes a client's receiver.
 type Options struct {
-	// Source is the terminus in force.
+	// Source is the link's effective source terminus.
 	Source *amqp.Source
-	// Selector may be nil. For a message that it does not match, the client does not count as a receiver.
+	// Selector may be nil. The client does not count as a receiver of a message that the selector does not match.
 	Selector *selector.Selector
-	// NoLocal is the delivery.Envelope.Conn whose messages are filtered likewise, or 0.
+	// NoLocal, unless 0, is the delivery.Envelope.Conn whose messages are filtered out as if by Selector.
 	NoLocal uint64
 	// UnsettledBound is shared by the receivers of an edge's client. It may be nil.
 	UnsettledBound *store.UnsettledBound
@@ -33,7 +33,8 @@ type Options struct {
 	Calls *delivery.CallCounter
 }
 
-// Subscriber is the link to one non-durable receiver, and the copies that wait for it. Its methods are safe for concurrent use.
+// Subscriber is the link to one non-durable receiver, and the copies that wait for that link. Its methods are safe for concurrent
+// use.
 type Subscriber struct {
 	Link *endpoint.Sender
 
@@ -41,7 +42,7 @@ type Subscriber struct {
 	opts             Options
 	mode             amqp.SenderSettleMode
 	wildcard         bool // the client has subscribed to a pattern, so each copy names its address
-	exemptFromPacing bool // the pattern begins with a wildcard, so the client has no part in pacing
+	exemptFromPacing bool // the pattern begins with a wildcard, so the client does not affect pacing
 	takesBundles     bool
 	activity         Activity
 
@@ -51,16 +52,17 @@ type Subscriber struct {
 	writer       delivery.Writer
 	slow         slowStreams
 	gap          gap
-	dropped      uint64 // all copies so far, including those of the gap
+	dropped      uint64 // all copies dropped so far, including the unreported gap
 	unsettled    int    // copies sent and without an outcome
 	sinceOutcome int    // unsettled copies sent since the client's last outcome
 	redelivers   bool   // see EnableRedelivery
 	readsLarge   bool   // the link may still be writing a large message
-	watched      bool   // it is in Set.watched
+	watched      bool   // the subscriber is in Set.watched
 	closed       bool
 }
 
-// New returns the subscriber of a link. The caller passes it the link's credit (Flush) and outcomes, and closes it.
+// New returns the subscriber of a link. The caller must call Flush when the link gets credit, Outcome for each outcome, and Close
+// when the link is gone.
 func (set *Set) New(link *endpoint.Sender, opts Options) *Subscriber {
 	s := &Subscriber{
 		Link: link, set: set, opts: opts, mode: link.Remote().SndSettleMode,
@@ -89,7 +91,7 @@ func (s *Subscriber) offer(d *delivery.Delivery, b *endpoint.Batch) {
 	case d.IsStream() && s.writer.IsStalled():
 		s.drop(d, 1, delivery.DropTime, b)
 	case s.buffer.Len() == 0 && s.buffer.Memory.MayHold(d.Content.Buffer()) && s.sendOwnLocked(&c, b):
-		// The copy has overtaken no other, and the client's user has memory for it.
+		// Sent at once, because no earlier copy was waiting and the client's user has memory for the copy.
 		s.buffer.EndStall()
 	default:
 		s.enqueueLocked(c, b)
@@ -105,10 +107,10 @@ func (s *Subscriber) enqueueLocked(c buffer.Copy, b *endpoint.Batch) {
 	idle := !active && d.OnEnqueue // end-to-end messages do not make a subscriber active
 	switch {
 	case idle && s.buffer.Memory.UnderPressure():
-		// An idle subscriber stops buffering early, which leaves the memory to the active ones.
+		// An idle subscriber stops buffering early, which leaves the memory to active subscribers.
 		s.drop(d, int(c.Messages), delivery.DropMemory, b)
 	case idle && d.IsStream() && !s.buffer.IsMoving(time.Now()):
-		// The client has taken nothing for a whole timeout. Each stream would cost its publisher another.
+		// The client has taken nothing for Window.Timeout. Each buffered stream would block its publisher for another timeout.
 		s.drop(d, 1, delivery.DropTime, b)
 	default:
 		c.Paced = active && !s.exemptFromPacing
@@ -125,8 +127,9 @@ func (s *Subscriber) Flush(b *endpoint.Batch) {
 	s.flushLocked(b)
 }
 
-// unpaceWindowDivisor lets buffer.Buffer.Trickle fill half of the window. The rest is for the copies that another subscriber takes
-// first, which one with a selector does even if this subscriber is the fastest for all other messages.
+// unpaceWindowDivisor lets buffer.Buffer.UnpaceOldest fill half of the window. The other half is for the copies of messages that
+// another subscriber takes first. A subscriber with a selector can be first for some messages even if this subscriber is the
+// fastest for all others.
 const unpaceWindowDivisor = 2
 
 func (s *Subscriber) flushLocked(b *endpoint.Batch) {
@@ -140,7 +143,8 @@ func (s *Subscriber) flushLocked(b *endpoint.Batch) {
 			return
 		}
 		s.buffer.Remove(0, b)
-		// The copy has freed room in the window. An outcome lets a paced copy use such room, but a settled copy has none.
+		// The copy has freed room in the window. Normally the outcome moves a paced copy into that room, but a settled copy has
+		// no outcome.
 		if !c.Paced && s.presettles(c.Delivery) {
 			s.buffer.UnpaceOldest(unpaceWindowDivisor, b)
 		}
@@ -190,7 +194,7 @@ func (s *Subscriber) Close(b *endpoint.Batch) {
 	s.buffer.Shrink()
 }
 
-// finish ends the part of a copy. One that is accepted on enqueue has none.
+// finish ends a copy's part in the outcome of d. A copy of a message that is accepted on enqueue has no part.
 func finish(d *delivery.Delivery, kind delivery.Kind, err *amqp.Error, b *endpoint.Batch) {
 	if !d.OnEnqueue {
 		d.Finish(kind, err, b)
@@ -202,10 +206,11 @@ func (s *Subscriber) drop(d *delivery.Delivery, messages int, cause delivery.Cau
 	finish(d, delivery.Released, nil, b)
 }
 
-// countUnsent counts dropped messages of d. Only an end-to-end message may still be returned to its publisher.
+// countUnsent counts dropped messages of d. The messages are known to be lost unless d is end-to-end, in which case d may still
+// be returned to the publisher.
 func (s *Subscriber) countUnsent(d *delivery.Delivery, messages int, cause delivery.Cause) {
 	if d.Balancer() != nil {
-		// An anycast message goes to another consumer or back to its publisher, so it leaves no gap.
+		// An anycast message goes to another consumer or back to the publisher, so there is no gap.
 		s.set.Metrics.Dropped(cause, 1)
 		return
 	}
@@ -235,7 +240,7 @@ func (s *Subscriber) IsActive() bool { return s.set.IsActive(&s.activity) }
 type Status struct {
 	Waiting int    // copies that wait for credit
 	Dropped uint64 // copies dropped so far
-	// StalledSince is when copies began to wait without any being sent, or zero.
+	// StalledSince is the time since which copies have been waiting and none has been sent, or zero.
 	StalledSince time.Time
 	// TooManyUnsettled reports that nothing is sent until the client settles a delivery.
 	TooManyUnsettled bool

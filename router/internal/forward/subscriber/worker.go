@@ -11,37 +11,39 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 )
 
-// worker serves those subscribers of one user that exceed a distributor's allowance (group.go). It has one goroutine
-// while it has jobs. To a publisher, its backlog is like a subscriber's buffer: a message in it is accepted, paces the
-// publisher while the subscribers are active, and is dropped for them alone if it does not fit or waits too long.
+// worker serves the subscribers of one user that exceed a distributor's allowance (group.go). The worker has one goroutine while
+// there are jobs.
+//
+// To a publisher, the worker's backlog behaves like a subscriber's buffer. A queued message is accepted, and paces the publisher
+// while the subscribers are active. If the message does not fit or waits too long, it is dropped for these subscribers only.
 type worker struct {
 	set *Set
 
 	mu       sync.Mutex
 	incoming []*fanoutJob // not yet seen by the goroutine
-	bytes    int64        // of all unfinished jobs
+	bytes    int64        // total size of the unfinished jobs
 	running  bool
 }
 
-// fanoutJob is a message that some members of a group have yet to be offered. It holds a reference to the bytes.
+// fanoutJob is a message that still has to be offered to some members of a group. The job holds a reference to the delivery.
 type fanoutJob struct {
 	d           *delivery.Delivery
 	group       *Group
 	first, last uint64 // see Group.between; a list would keep detached links in memory
 	size        int64
-	budget      *endpoint.Budget // of the group's user
+	budget      *endpoint.Budget // the budget of the group's user
 	added       int64            // in Set.ticks
-	paced       bool             // the job is one of the delivery's waiters
-	work        time.Duration    // so far
+	paced       bool             // the job has called Delivery.AddWaiter
+	work        time.Duration    // the work done so far
 }
 
 const (
-	// workerMemoryShare divides the memory budget to bound one worker's backlog. Messages that hold their publisher's
-	// credit may take twice as much.
+	// workerMemoryShare divides the memory budget to bound one worker's backlog. Messages that hold their publisher's credit may
+	// use twice as much: a quarter of the budget instead of an eighth.
 	workerMemoryShare = 8
-	// jobOverhead is the memory that a job holds beside the payload.
+	// jobOverhead is the bytes that a job holds besides the payload.
 	jobOverhead = delivery.BufferedOverhead + int64(unsafe.Sizeof(fanoutJob{}))
-	// workSlice is how long a worker runs before it applies timeouts and lets other goroutines run.
+	// workSlice is how long a worker runs before applying timeouts and yielding to other goroutines.
 	workSlice = time.Millisecond
 )
 
@@ -55,21 +57,22 @@ func (w *worker) hasJobFrom(g *Group, conn uint64) bool {
 	return g.jobsByConn[conn] > 0
 }
 
-// add takes over the members that d's distributor has left after doing some work. Only the distributor may call it.
+// add queues a job for left, the members that d's distributor has not served. work is the time that the distributor has already
+// spent. Only the distributor may call add.
 func (w *worker) add(g *Group, left []*Subscriber, work time.Duration, d *delivery.Delivery, b *endpoint.Batch) {
 	job := &fanoutJob{
 		d: d, group: g, first: left[0].joined, last: left[len(left)-1].joined,
 		size: int64(d.Content.Size()) + jobOverhead, added: w.set.ticks.Load(), work: work,
 	}
 	if g.wildcard {
-		// The head is encoded now, so that workers only read it.
+		// Encode the head here, so that workers only need to read the content.
 		job.size += int64(d.Content.AddAddress(d.Address))
 	}
 	job.budget = left[0].buffer.Memory.Budget
 	d.RetainBuffered(job.budget)
 	job.budget.Hold(d.Content.Buffer())
 	if d.OnEnqueue {
-		// The job stands in for the copies that it will make, as one buffered copy would.
+		// For the outcome and for pacing, the job counts as one buffered copy.
 		d.Record(delivery.Accepted, b)
 		job.paced = job.mayPace(job.added) && d.AddWaiter()
 	} else {
@@ -124,7 +127,7 @@ func (w *worker) remove(job *fanoutJob) {
 	}
 }
 
-// take appends the incoming jobs. If the result is empty, the goroutine must end.
+// take appends the incoming jobs to jobs. If the result is empty, the goroutine must end.
 func (w *worker) take(jobs []*fanoutJob) []*fanoutJob {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -152,7 +155,7 @@ func (w *worker) run() {
 		job.work += work
 		meter.record(work, false, &batch)
 		if len(left) > 0 {
-			// The slice is used up. The job stays first, which keeps the order, and resumes at the next member.
+			// workSlice is used up. The job stays first, which preserves the order, and resumes at the next member.
 			job.first = left[0].joined
 			runtime.Gosched()
 			continue
@@ -166,7 +169,7 @@ func (w *worker) run() {
 	}
 }
 
-// expire applies the timeouts to a job, and reports whether it has dropped the job.
+// expire applies the timeouts to a job, and reports whether the job was dropped.
 func (w *worker) expire(job *fanoutJob, now int64, b *endpoint.Batch) bool {
 	if job.paced && job.d.IsPaced() && job.mayPace(now) {
 		// A job that holds its publisher's credit does not expire.
@@ -181,7 +184,8 @@ func (w *worker) expire(job *fanoutJob, now int64, b *endpoint.Batch) bool {
 	return true
 }
 
-// drop counts a copy for each remaining member. That is an upper bound, because their selectors are not evaluated.
+// drop drops a job, and counts a dropped copy for each remaining member. The count is an upper bound, because the members'
+// selectors are not evaluated.
 func (w *worker) drop(job *fanoutJob, cause delivery.Cause, b *endpoint.Batch) {
 	copies := len(job.group.between(job.first, job.last))
 	w.set.Metrics.Dropped(cause, copies*job.d.Messages())
@@ -201,7 +205,8 @@ func (job *fanoutJob) mayPace(now int64) bool {
 	if set.IsActive(&g.activity) {
 		return true
 	}
-	// Plain selectors that rarely match look idle, but must not lose their few messages in a flood of others.
+	// Subscribers whose cheap selectors rarely match look idle, but must not lose their few messages in a flood of other
+	// messages.
 	return time.Duration(g.lastWork.Load()) < otherUserAllowance
 }
 
@@ -212,7 +217,7 @@ func (job *fanoutJob) unpace(b *endpoint.Batch) {
 	}
 }
 
-// finish releases what the job holds of its delivery.
+// finish releases the job's memory charge, reference, pacing and part of the delivery.
 func (job *fanoutJob) finish(kind delivery.Kind, b *endpoint.Batch) {
 	job.budget.Unhold(job.d.Content.Buffer())
 	job.d.Release()

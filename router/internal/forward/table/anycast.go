@@ -13,23 +13,23 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/subscriber"
 )
 
-// Balancer gives each message of an anycast address to one consumer. Package anycast implements it. Callers hold no lock.
+// Balancer gives each message of an anycast address to one consumer. Package anycast implements Balancer. Callers hold no lock.
 type Balancer interface {
 	// Distribution returns Closest or Balanced. It takes no lock.
 	Distribution() store.Distribution
 
-	// Offer takes a message from a local publisher, and ends the distributor's part.
+	// Offer takes a message from a local publisher, and ends the distributor's part of d.
 	Offer(d *delivery.Delivery, b *endpoint.Batch)
 	// OfferRemote is like Offer for a message from another router, which goes to a local consumer only.
 	OfferRemote(node string, d *delivery.Delivery, b *endpoint.Batch)
-	// Discard removes d if it still waits for a consumer.
+	// Discard removes d if d still waits for a consumer.
 	Discard(d *delivery.Delivery, b *endpoint.Batch)
 
 	// ConsumerLeft precedes ConsumersChanged when a local consumer has left.
 	ConsumerLeft(*subscriber.Subscriber)
-	// ConsumersChanged reports that a consumer has come or left.
+	// ConsumersChanged reports that a consumer has attached or detached.
 	ConsumersChanged()
-	// Watch adds or removes a publisher.
+	// Watch adds or removes a publisher whose credit the balancer updates when the consumers change.
 	Watch(p Publisher, on bool)
 	// Close releases the waiting messages because the distribution has changed.
 	Close()
@@ -40,7 +40,7 @@ type Publisher interface{ UpdateCredit() }
 
 // Location describes the anycast consumers at one router.
 type Location struct {
-	Cost      int // of the path to their router
+	Cost      int // cost of the path to the router
 	Consumers int // approximate number
 }
 
@@ -65,11 +65,11 @@ func (a *Address) notifyBalancer() {
 	}
 }
 
-// Redistribute replaces the balancers of the addresses whose distribution has changed, and reports whether there are any.
+// Redistribute replaces the balancers of the addresses whose distribution has changed, and reports whether any address changed.
 func (t *Table) Redistribute() (changed bool) {
 	var replaced []Balancer
 	t.mu.Lock()
-	t.wildcards.invalidate() // an edge has no balancers, but its patterns must not match anycast addresses either
+	t.wildcards.invalidate() // An edge has no balancers, but patterns must not match anycast addresses at an edge either.
 	for _, a := range t.addresses {
 		before := a.Balancer()
 		if a.TempOwner != "" || a.pattern {
@@ -97,19 +97,21 @@ func (t *Table) Redistribute() (changed bool) {
 // interestLeaving is what a router that is drained or stopping announces instead of its number of anycast consumers.
 const interestLeaving = math.MaxUint32
 
-// anycastInterest returns what a router announces for an anycast address with that many local consumers, at least one.
+// anycastInterest returns the value that a router announces for an anycast address. consumers is the number of local consumers,
+// and must be at least 1.
 func anycastInterest(consumers int, leaving bool) uint64 {
 	if leaving {
 		return interestLeaving
 	}
-	// Rounding limits the updates while many consumers come or go. The count is exact up to 32, and then within a sixteenth.
+	// Rounding down limits the announcements while many consumers attach or detach. The count is exact up to 32, and then within
+	// a sixteenth: 100 to 103 consumers are all announced as 100.
 	const significantBits = 5
 	dropped := max(bits.Len(uint(consumers))-significantBits, 0)
 	return uint64(consumers >> dropped << dropped)
 }
 
-// SetLeaving says whether this router is drained or stopping. Its consumers of balanced and closest addresses then get
-// messages only while no router that stays has a consumer.
+// SetLeaving sets whether this router is leaving, that is, drained or stopping. A leaving router's consumers of balanced and
+// closest addresses get messages only if all routers with consumers are leaving.
 func (t *Table) SetLeaving(leaving bool) {
 	var changed []*Address
 	t.mu.Lock()
@@ -136,7 +138,7 @@ func (t *Table) routeAnycastLocked(a *Address, targets *Targets) {
 			staying = append(staying, link)
 		}
 	}
-	// The consumers at leaving routers get messages only if no router that stays has one, including this router.
+	// Consumers at leaving routers get messages only if no staying router, including this router, has a consumer.
 	targets.Peers = staying
 	targets.SkipLocal = t.leaving && len(staying) > 0
 	if localStays := a.localConsumers() > 0 && !t.leaving; len(staying) == 0 && !localStays {

@@ -10,15 +10,15 @@ import (
 	"github.com/posthouse/posthouse/router/internal/syncutil"
 )
 
-// user is what one user's subscribers hold in the table.
+// user holds the table's state for the subscribers of one user.
 type user struct {
 	*subscriber.User
 	groups   map[*Address]*subscriber.Group
 	interest userInterest
 }
 
-// Subscribe adds a user's subscriber to an address, and returns the address. It fails if the user may not add to the network's
-// interest (interest.go).
+// Subscribe adds a user's subscriber to an address, and returns the address. The error is amqp:resource-limit-exceeded if the
+// user may not add to the network's interest (interest.go).
 func (t *Table) Subscribe(name, userName string, s *subscriber.Subscriber) (*Address, *amqp.Error) {
 	t.mu.Lock()
 	a := t.acquireLocked(name)
@@ -30,7 +30,8 @@ func (t *Table) Subscribe(name, userName string, s *subscriber.Subscriber) (*Add
 	}
 	a.count(s, 1)
 	if !s.TakesBundles() && a.withoutBundles == 1 {
-		t.routeLocked(a) // before the group has the subscriber, which could otherwise get one message and then miss a run
+		// Stop bundling before the subscriber joins the group, or the subscriber could get one message and then miss a bundle.
+		t.routeLocked(a)
 	}
 	g.Add(s)
 	a.subscribers = append(a.subscribers, s) // earlier snapshots end before the new element
@@ -40,7 +41,7 @@ func (t *Table) Subscribe(name, userName string, s *subscriber.Subscriber) (*Add
 	return a, nil
 }
 
-// count adds a subscriber to the counts of an address (1) or removes it (-1). Table.mu is held.
+// count updates the subscriber counts of an address. delta is 1 to add s and -1 to remove s. Table.mu is held.
 func (a *Address) count(s *subscriber.Subscriber, delta int) {
 	if !s.TakesBundles() {
 		a.withoutBundles += delta
@@ -50,15 +51,15 @@ func (a *Address) count(s *subscriber.Subscriber, delta int) {
 	}
 }
 
-// interestSelective is what a router announces for a topic or pattern instead of 1, if a receiver may take only some messages.
-// Publishers then form no runs. A run that is taken only in part keeps all its credit, so a slow subscriber could set the pace
-// of a fast one that has a selector (G9).
+// interestSelective is the value that a router announces for a topic or pattern instead of 1, if a receiver may take only some
+// messages. Publishers then form no bundles. A partly taken bundle keeps all its credit, so a slow subscriber could otherwise set
+// the pace for a fast subscriber that has a selector (G9).
 const interestSelective = 2
 
 // hasSelectiveRouter reports whether another router has announced interestSelective for a topic or pattern. Table.mu is held.
 func (a *Address) hasSelectiveRouter() bool { return len(a.remoteConsumers) > 0 }
 
-// groupLocked returns a user's group at an address, creating it if necessary.
+// groupLocked returns a user's group at an address, and creates the group if necessary.
 func (t *Table) groupLocked(a *Address, userName string) (*subscriber.Group, error) {
 	u := t.users[userName]
 	if u == nil {
@@ -77,7 +78,7 @@ func (t *Table) groupLocked(a *Address, userName string) (*subscriber.Group, err
 	return g, nil
 }
 
-// Unsubscribe undoes Subscribe. It does nothing if that has been done.
+// Unsubscribe undoes Subscribe. It is idempotent.
 func (t *Table) Unsubscribe(a *Address, s *subscriber.Subscriber) {
 	t.mu.Lock()
 	if !slices.Contains(a.subscribers, s) {
@@ -123,7 +124,7 @@ func (t *Table) SetEdgeInterest(edge *neighbor.Link, name string, interested boo
 // localConsumers counts the subscribers and edges of an address. Table.mu is held.
 func (a *Address) localConsumers() int { return len(a.subscribers) + len(a.edges) }
 
-// consumersChangedLocked recomputes the targets of an address, and announces the local interest in it if that has changed.
+// consumersChangedLocked recomputes the targets of an address, and announces this router's interest if the interest has changed.
 func (t *Table) consumersChangedLocked(a *Address) {
 	t.routeLocked(a)
 	consumers := uint64(min(a.localConsumers(), 1))
@@ -141,8 +142,8 @@ func (t *Table) consumersChangedLocked(a *Address) {
 	}
 }
 
-// SetRemoteInterest records the approximate number of consumers of an address at another router. 0 removes its
-// interest. The value is 1 or interestSelective, unless the address is anycast (anycastInterest).
+// SetRemoteInterest records the approximate number of consumers of an address at another router. 0 removes that router's
+// interest. Any other value is 1 or interestSelective, unless the address is anycast (anycastInterest).
 func (t *Table) SetRemoteInterest(node, name string, consumers uint64) {
 	interested := consumers > 0
 	t.mu.Lock()
@@ -178,7 +179,7 @@ func (t *Table) SetRemoteInterest(node, name string, consumers uint64) {
 	a.notifyBalancer()
 }
 
-// WithConsumers returns the addresses that have local consumers, except temporary ones and patterns.
+// WithConsumers returns the addresses that have local consumers, except temporary addresses and patterns.
 func (t *Table) WithConsumers() (list []*Address) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -190,7 +191,8 @@ func (t *Table) WithConsumers() (list []*Address) {
 	return list
 }
 
-// HasExactSubscribers reports whether an address has non-durable receivers by its exact name, at any reachable router or edge.
+// HasExactSubscribers reports whether an address has non-durable receivers at any reachable router or edge, not counting
+// patterns.
 func (t *Table) HasExactSubscribers(address string) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()

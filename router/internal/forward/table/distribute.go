@@ -12,13 +12,13 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Queue takes the messages of a temporary address at the router that created it.
+// Queue takes the messages of a temporary address at the router that created the address.
 type Queue interface {
 	// Offer takes a message that is accepted on enqueue. It returns false if each local subscriber must get a copy instead.
 	Offer(d *delivery.Delivery, b *endpoint.Batch) bool
 }
 
-// SetQueue sets the queue of a temporary address. nil removes it.
+// SetQueue sets the queue of a temporary address. A nil q removes the queue.
 func (t *Table) SetQueue(a *Address, q Queue) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -29,21 +29,21 @@ func (t *Table) SetQueue(a *Address, q Queue) {
 // HasQueue reports whether a is a temporary address of this router that still exists.
 func (a *Address) HasQueue() bool { return a.exact.Load().queue != nil }
 
-// Source says how a message has reached this router. The zero value is for one that the router has generated or delayed.
+// Source says how a message has reached this router. The zero value is for a message that the router has generated or delayed.
 type Source struct {
-	// Reader is as in subscriber.Fanout.
+	// Reader becomes subscriber.Fanout.Reader.
 	Reader string
-	// Edge has sent the message and served its own clients, so it gets no copy. It may be nil.
+	// Edge, if not nil, is the edge that sent the message. That edge has already served its own clients, and gets no copy.
 	Edge *neighbor.Link
 }
 
-// Distribute gives a message that was published at this router to the receivers of its address, at all routers. It ends the
+// Distribute gives a message that was published at this router to the address's receivers at all routers. It ends the
 // distributor's part of d.
 func (t *Table) Distribute(d *delivery.Delivery, a *Address, from Source, b *endpoint.Batch) {
 	d.Address = a.Name
 	targets := a.Targets().of(d) // one snapshot, because the policy may change concurrently
 	if targets.balancer != nil && d.IsBundle() {
-		// The address has become anycast since the run began.
+		// The address has become anycast since the bundle was started.
 		d.Split(b, func(m *delivery.Delivery) { targets.balancer.Offer(m, b) })
 		d.Distributed(b)
 		return
@@ -66,15 +66,16 @@ func (t *Table) Distribute(d *delivery.Delivery, a *Address, from Source, b *end
 
 // Arrival says how a copy from another router has reached this one.
 type Arrival struct {
-	Router string // the sender; empty if it is this edge's interior router
+	Router string // the sending router; empty for this edge's interior router
 	Path   string // wire.Label.Path
-	Bulk   bool   // it came on a lane for large messages, which a path switch does not flush
+	Bulk   bool   // the copy came on a lane for large messages, which a path switch does not flush
 }
 
-// DistributeCopy gives another router's copy to the local receivers, and forwards it along its path. Other interior routers get
-// no copy beyond that, because the origin has served them (G5). It ends the distributor's part of d.
+// DistributeCopy gives another router's copy to the local receivers, and forwards the copy along its path. Interior routers that
+// are not on the path get no copy, because the originating router has served them (G5). DistributeCopy ends the distributor's
+// part of d.
 func (t *Table) DistributeCopy(d *delivery.Delivery, from Arrival, b *endpoint.Batch) {
-	// An interior router sends a copy without a path only to an anycast or temporary address.
+	// Between interior routers, only a copy to an anycast or temporary address has no path.
 	if from.Router != "" && from.Path == wire.NoPath && naming.TemporaryOwner(d.Address) == "" {
 		if x := t.Find(d.Address).Balancer(); x != nil {
 			x.OfferRemote(from.Router, d, b)
@@ -107,7 +108,7 @@ func (t *Table) DistributeCopy(d *delivery.Delivery, from Arrival, b *endpoint.B
 
 var noTargets = &Targets{}
 
-// localTargets returns the local receivers of an address that need not be in the table.
+// localTargets returns the local receivers of an address, even if the address is not in the table.
 func (t *Table) localTargets(address string) *Targets {
 	if a := t.Find(address); a != nil && !a.pattern {
 		return a.Targets()
@@ -118,8 +119,8 @@ func (t *Table) localTargets(address string) *Targets {
 	return t.withMatches(address, noTargets)
 }
 
-// of returns the targets that apply to d. Of a queue's message, only wildcard subscribers get copies. Receivers of the address that
-// have not joined the queue yet would process it twice.
+// of returns the targets that apply to d. Only wildcard subscribers get copies of a queue's message. A receiver of the exact
+// address that has not joined the queue yet would otherwise process the message twice.
 func (t *Targets) of(d *delivery.Delivery) *Targets {
 	switch {
 	case !d.ToQueue:
@@ -132,13 +133,13 @@ func (t *Targets) of(d *delivery.Delivery) *Targets {
 
 func (t *Targets) hasLocal() bool { return len(t.Subscribers)+len(t.Edges)+len(t.patterns()) > 0 }
 
-// TakesBundles reports whether all local receivers take a run as it is, and no other router objects to runs.
+// TakesBundles reports whether all local receivers take a bundle unsplit, and no other router has announced interestSelective.
 func (t *Targets) TakesBundles() bool {
 	isTopic := t.balancer == nil && t.queue == nil
 	return isTopic && !t.avoidsBundles && len(t.Edges)+len(t.patterns()) == 0
 }
 
-// all yields t, and then the targets of its patterns.
+// all yields t, and then the targets of each matching pattern.
 func (t *Targets) all(yield func(*Targets) bool) {
 	if !yield(t) {
 		return
@@ -159,12 +160,12 @@ func (t *Targets) offerLocally(d *delivery.Delivery, from Source, b *endpoint.Ba
 		})
 		return
 	}
-	// The publisher of an end-to-end message waits for a consumer's outcome, so a temporary queue does not take it.
+	// A temporary queue does not take an end-to-end message, because the publisher waits for a consumer's outcome.
 	queued := t.queue != nil && d.OnEnqueue && t.queue.Offer(d, b)
 	fanout := subscriber.Fanout{Delivery: d, Reader: from.Reader}
 	var served map[*neighbor.Link]bool
 	if len(t.patterns()) > 0 {
-		// A user or an edge can appear under several patterns. An edge gets one copy for all (G5).
+		// A user or an edge can appear under several patterns. The user gets one allowance, and the edge gets one copy (G5).
 		fanout.Spent = map[*subscriber.User]time.Duration{}
 		served = map[*neighbor.Link]bool{}
 	}
@@ -186,8 +187,8 @@ func (t *Targets) offerLocally(d *delivery.Delivery, from Source, b *endpoint.Ba
 	}
 }
 
-// HasSubscriber reports whether a copy of d would go to a client, an edge or a reachable router. If d is nil, selectors are ignored.
-// Otherwise the caller holds a reference.
+// HasSubscriber reports whether a copy of d would go to a client, an edge or a reachable router. If d is nil, selectors are
+// ignored. Otherwise the caller must hold a reference to d.
 func (a *Address) HasSubscriber(d *delivery.Delivery) bool {
 	class := endpoint.PriorityNormal
 	if d != nil {

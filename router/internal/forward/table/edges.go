@@ -7,13 +7,13 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/neighbor"
 )
 
-// parent is an interior router that claims an edge.
+// parent is an interior router's claim that an edge is attached to that router.
 type parent struct {
 	node  string
-	since uint64 // attach time by the edge's clock; routers with earlier claims have not noticed yet that it left
+	since uint64 // The attach time, by the edge's clock. Routers with earlier claims have not noticed yet that the edge has left.
 }
 
-// SetParent records that an edge attached to another router at since. If since is 0, it removes that router's claim.
+// SetParent records that an edge attached to the router node at the time since. A since of 0 removes that router's claim.
 func (t *Table) SetParent(edge, node string, since uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -33,8 +33,8 @@ func (t *Table) setParentLocked(edge, node string, since uint64) {
 	}
 }
 
-// SetEdgeLink records that an edge attached to this router at since. If since is 0, it removes this router's claim, and the link
-// unless another has since been registered under that name.
+// SetEdgeLink records that an edge attached to this router at the time since. A since of 0 removes this router's claim, and also
+// removes link unless a newer link has been registered for the edge.
 func (t *Table) SetEdgeLink(edge string, link *neighbor.Link, since uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -56,7 +56,7 @@ func (t *Table) redirectLocked(edge string) {
 	}
 }
 
-// linkLocked returns the link to a router, or to its parent if it is an edge attached elsewhere. It may return nil.
+// linkLocked returns the link to node, or to node's parent if node is an edge that is attached elsewhere. The result may be nil.
 func (t *Table) linkLocked(node string) *neighbor.Link {
 	return cmp.Or(t.cfg.Paths.Link(node), t.edges[node], t.cfg.Paths.Link(t.parentLocked(node)))
 }
@@ -83,7 +83,7 @@ func (t *Table) EdgesByParent() map[string][]string {
 	return by
 }
 
-// DuplicateEdges returns the edges that several reachable routers claim, with those routers. Either the edge is failing
+// DuplicateEdges maps each edge that several reachable routers claim to the names of these routers. Either the edge is failing
 // over, or two edges have the same name.
 func (t *Table) DuplicateEdges() map[string][]string {
 	t.mu.Lock()
@@ -114,7 +114,7 @@ func (t *Table) parentLocked(edge string) string {
 // EdgeLink returns the link to an attached edge, or nil.
 func (t *Table) EdgeLink(edge string) *neighbor.Link {
 	if edge == "" {
-		return nil // the owner of an ordinary address must not cost the lock
+		return nil // an ordinary address has no owner, and must not cost a lock
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()

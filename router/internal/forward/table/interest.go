@@ -9,13 +9,15 @@ import (
 
 // Bounds on interest (G15).
 //
-// Every interior router holds each address and pattern that any client in the network receives from. A router cannot
-// discard another's interest, because subscribers would then miss messages silently. So the bound is enforced where a
-// client attaches, by a refusal: that router holds the same interest as all others, and knows when it is too much.
+// A router's interest is the set of addresses and patterns that the router's clients receive from. Every interior router holds
+// the interest of the whole network. A router cannot discard another router's interest, because subscribers would then silently
+// miss messages. So the bound is enforced by refusing a client's attach. The client's router holds the same interest as all other
+// routers, and therefore knows when the total is too large.
 //
-// Interest does not name its users, so a router cannot tell who holds the majority. Instead the last tenth of the bound
-// is divided by the number of routers, and only a user who holds less than that at this router may use it. An edge gets
-// this allowance from its interior router.
+// Interest does not name users, so a router cannot tell which user holds the most. Instead, the last tenth of the bound is a
+// reserve, which is divided by the number of routers and edges. Once the rest is full, a user may add interest at a router only
+// up to that allowance. For example, with the default bound of 16 MiB and 8 routers, the allowance applies from 14.4 MiB on, and
+// is about 205 KiB. An edge gets the allowance from its interior router.
 
 // minInterestAllowance leaves each user about 30 addresses at each router of a very large network.
 const minInterestAllowance = 16 << 10
@@ -23,20 +25,21 @@ const minInterestAllowance = 16 << 10
 // Estimates of memory in bytes, without the name.
 const (
 	addressOverhead = 450 // an Address with its Targets
-	patternOverhead = 300 // its nodes in the index
+	patternOverhead = 300 // a pattern's nodes in the index
 	holderOverhead  = 100 // the record that one router or edge is interested
 )
 
 var resourceShapes = account.Resource{Name: "segments in patterns that differ in length or in the positions of their wildcards"}
 
-// networkInterest is the memory that the table's interest takes. Table.mu guards it.
+// networkInterest tracks the memory that the whole network's interest takes. Table.mu guards the fields.
 type networkInterest struct {
 	bytes   int64
 	bound   int64
 	imposed int64 // at an edge, the interior router's InterestAllowance
 }
 
-// interestBytes returns the memory that an interior router needs if so many routers and edges are interested in a.
+// interestBytes returns the memory that an interior router needs for the address. holders is the number of interested routers and
+// edges.
 func (a *Address) interestBytes(holders int) int64 {
 	if holders == 0 || a.TempOwner == a.table.cfg.Node { // a router does not announce its own temporary addresses
 		return 0
@@ -48,15 +51,15 @@ func (a *Address) interestBytes(holders int) int64 {
 	return int64(size)
 }
 
-// recount updates the total after the consumers of a have changed.
+// recount updates the total after the consumers of an address have changed.
 func (n *networkInterest) recount(a *Address) {
 	size := a.interestBytes(len(a.remote.Nodes()) + len(a.edges) + min(len(a.groups), 1))
 	n.bytes += size - a.interest
 	a.interest = size
 }
 
-// InterestAllowance returns how many bytes of interest a user may hold at one router. It is 0, for any amount, until
-// the network's interest nears its bound.
+// InterestAllowance returns how many bytes of interest a user may hold at one router. The result is 0, which means unlimited,
+// until the network's interest reaches nine tenths of the bound.
 func (t *Table) InterestAllowance() int64 {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -82,11 +85,13 @@ func (t *Table) ImposeInterestAllowance(bytes int64) {
 // userInterest is the interest that one user holds at this router.
 type userInterest struct {
 	bytes int64
-	// The shapes of its patterns bound the time that any router needs to match an address against them.
+	// The shapes of the user's patterns (length and wildcard positions) bound the time that any router needs to match an address
+	// against these patterns.
 	shapes model.ShapeSet
 }
 
-// take charges the user for receiving from a, or refuses. allowance is as in Table.InterestAllowance.
+// take charges the user for receiving from an address, or returns an error if a bound would be exceeded. allowance is the result
+// of Table.InterestAllowance.
 func (u *userInterest) take(user string, a *Address, allowance int64) error {
 	size := a.interestBytes(1)
 	// If this router already announces the address, another receiver adds nothing to the network's interest.

@@ -1,4 +1,5 @@
-// Package table maps the addresses in use at a router to their receivers, and gives each message to those of its address.
+// Package table maps the addresses in use at a router to their receivers, and gives each message to the receivers of the
+// message's address.
 //
 // A publisher holds its [Address], whose [Targets] are an immutable snapshot, so publishing needs no lookup and no lock.
 package table
@@ -28,7 +29,7 @@ type Config struct {
 	Metrics       *delivery.Metrics
 }
 
-// Hooks are the components above a table. They are called under its lock, and must not block.
+// Hooks are a table's calls into the components above the table. The hooks may be called with Table.mu held, and must not block.
 type Hooks struct {
 	// SetInterest announces the approximate number of local consumers of an address to the network. 0 withdraws the interest.
 	SetInterest func(address string, consumers uint64)
@@ -45,20 +46,21 @@ type Table struct {
 	cfg   Config
 	hooks Hooks
 
-	// streamOrder is held while a stream is distributed, so that all links of this router have streams in the same order. Two
-	// streams that two links had in opposite orders would each wait for the other to end. There is no such order between routers,
-	// where only a timeout breaks the deadlock. That is one reason to stream only what is too large to hold.
+	// streamOrder is held while a stream is distributed, so that all links of this router queue streams in the same order. If two
+	// links had two streams in opposite orders, each stream would wait for the other to end. There is no such order between
+	// routers, where only a timeout breaks the deadlock. That is one reason to stream only messages that are too large to hold in
+	// memory.
 	streamOrder sync.Mutex
 
-	// indexMu lets messages read addresses and wildcards.patterns without waiting for mu, which every attach takes. A
-	// writer of either holds mu, and then indexMu for the one change.
+	// indexMu lets the message path read addresses and wildcards.patterns without waiting for mu, which every attach takes. A
+	// writer of either field holds mu, and takes indexMu only for the change itself.
 	indexMu sync.RWMutex
 
 	mu         sync.Mutex
 	addresses  map[string]*Address
 	peerLinked map[*Address]struct{}     // the addresses to reroute individually; see usesPeerLinks
 	stale      []*Address                // anycast addresses that refresh has yet to reroute
-	edges      map[string]*neighbor.Link // the attached ones
+	edges      map[string]*neighbor.Link // the edges attached to this router, by name
 	parents    map[string][]parent       // by edge name; the most recent is last
 	users      map[string]*user
 	wildcards  wildcards
@@ -69,24 +71,24 @@ type Table struct {
 // Address is an entry of the table.
 type Address struct {
 	Name string
-	// TempOwner is the router that has created the address, if it is temporary.
+	// TempOwner is the router that created a temporary address. It is empty for other addresses.
 	TempOwner string
 
 	table   *Table
 	pattern bool                    // Name has wildcards (wildcard.go)
-	exact   atomic.Pointer[Targets] // without the patterns that match it
-	matched atomic.Pointer[Targets] // with them; may be nil or stale
+	exact   atomic.Pointer[Targets] // the targets without matching patterns
+	matched atomic.Pointer[Targets] // the targets with matching patterns; may be nil or stale
 
 	// Guarded by Table.mu.
 	refs            int // publishers, consumers and interested routers
 	subscribers     []*subscriber.Subscriber
-	withoutBundles  int // subscribers that take no runs
+	withoutBundles  int // subscribers that take no bundles
 	selective       int // subscribers with a selector
 	groups          []*subscriber.Group
 	edges           []*neighbor.Link
 	balancer        Balancer
 	queue           Queue
-	interest        int64              // its part of networkInterest.bytes
+	interest        int64              // this address's part of networkInterest.bytes
 	remote          multicast.Audience // interested routers
 	remoteConsumers map[string]uint64  // by router, the announcements other than 1; see anycastInterest
 	announced       uint64             // the last value passed to Hooks.SetInterest
@@ -100,8 +102,8 @@ type Targets struct {
 	Peers []*neighbor.Link
 	// Locations is parallel to Peers, for an anycast address.
 	Locations []Location
-	// SkipLocal is set if the local consumers of an anycast address get nothing, because this router is leaving and
-	// another has consumers.
+	// SkipLocal is set if the local consumers of an anycast address get nothing, because this router is leaving and a staying
+	// router has consumers.
 	SkipLocal bool
 
 	balancer Balancer            // nil for multicast
@@ -110,7 +112,7 @@ type Targets struct {
 	audience multicast.Audience  // the other routers, for multicast
 	matches  *matches            // nil in Address.exact
 
-	avoidsBundles bool // one of Subscribers takes no runs, or another router has announced interestSelective
+	avoidsBundles bool // a subscriber takes no bundles, or another router has announced interestSelective
 }
 
 // New returns an empty table. Connect must be called next.
@@ -121,24 +123,24 @@ func New(cfg Config) *Table {
 	}
 }
 
-// Connect attaches the components that were built on top of t.
+// Connect sets the hooks, which cannot be part of Config because the components behind them are built on top of t.
 func (t *Table) Connect(h Hooks) { t.hooks = h }
 
-// Tick must be called every subscriber.TickInterval.
+// Tick renews the users' fan-out allowances and discards stale state. It must be called every subscriber.TickInterval.
 func (t *Table) Tick() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.wildcards.sweep()
 	for name, u := range t.users {
 		u.RenewAllowance()
-		// A user is forgotten only here, so that attaching again renews nothing.
+		// A user is deleted only here, so that detaching and attaching again does not renew the user's allowance.
 		if len(u.groups) == 0 {
 			delete(t.users, name)
 		}
 	}
 }
 
-// Find returns the address of that name, or nil if it is not in use.
+// Find returns the named address, or nil if the address is not in use.
 func (t *Table) Find(name string) *Address {
 	t.indexMu.RLock()
 	defer t.indexMu.RUnlock()
@@ -155,7 +157,7 @@ func (t *Table) Len() int {
 	return len(t.addresses)
 }
 
-// Acquire returns the address of that name, creating it if necessary. It stays in the table until Release.
+// Acquire returns the named address, which is created if necessary. The address stays in the table until Release.
 func (t *Table) Acquire(name string) *Address {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -170,7 +172,7 @@ func (t *Table) acquireLocked(name string) *Address {
 		if a.TempOwner == "" && !a.pattern {
 			a.balancer = t.hooks.NewBalancer(a)
 		}
-		t.routeLocked(a) // readers of the index expect targets
+		t.routeLocked(a) // before the address is visible, because readers expect targets
 		t.indexMu.Lock()
 		t.addresses[name] = a
 		if a.pattern {
@@ -227,14 +229,14 @@ func (t *Table) routeLocked(a *Address) {
 	}
 }
 
-// usesPeerLinks reports whether messages go end to end on the link to each router, instead of along a multicast tree. Those links
+// usesPeerLinks reports whether messages go end to end on the link to each router, instead of along a multicast tree. These links
 // must be looked up again when the topology changes. Table.mu is held.
 func (a *Address) usesPeerLinks() bool {
 	return a.IsTemporary() || (a.balancer != nil && !a.remote.IsEmpty())
 }
 
 func (t *Table) routeTemporaryLocked(a *Address, targets *Targets) {
-	// The owner announces no interest, because its name is in the address.
+	// The owner announces no interest, because the address contains the owner's name.
 	switch owner := t.linkLocked(a.TempOwner); {
 	case owner == nil:
 	case owner.Edge:
@@ -243,14 +245,16 @@ func (t *Table) routeTemporaryLocked(a *Address, targets *Targets) {
 		targets.Peers = append(targets.Peers, owner)
 	}
 	for _, link := range t.interestedPeers(a) {
-		// The parent of an owning edge may have consumers of its own, and gets one copy for both (G5).
+		// If the owner is an edge, the edge's parent may also have consumers. The parent gets one copy for itself and the edge
+		// (G5).
 		if !slices.Contains(targets.Peers, link) {
 			targets.Peers = append(targets.Peers, link)
 		}
 	}
 }
 
-// interestedPeers returns the links to the routers that have consumers of an address, and are granted it. Table.mu is held.
+// interestedPeers returns the links to the routers that have consumers of an address, and whose grant allows the address.
+// Table.mu is held.
 func (t *Table) interestedPeers(a *Address) (links []*neighbor.Link) {
 	for _, node := range a.remote.Nodes() {
 		if link := t.cfg.Paths.Link(node); link != nil && t.cfg.Guard.Grant(node).AllowsAddress(a.Name) {
@@ -260,7 +264,7 @@ func (t *Table) interestedPeers(a *Address) (links []*neighbor.Link) {
 	return links
 }
 
-// SetPeerLink sets the link to another interior router. nil removes it.
+// SetPeerLink sets the link to another interior router. A nil link removes the current link.
 func (t *Table) SetPeerLink(node string, link *neighbor.Link) {
 	if t.cfg.Paths.SetLink(node, link) {
 		t.rerouteAddresses()
@@ -277,7 +281,7 @@ func (t *Table) rerouteAddresses() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.wildcards.invalidate() // the grants may have changed
-	// If addresses are still stale, a call of refresh is already scheduled, and it will work through the new list.
+	// If addresses are still stale, a call of refresh is already scheduled, and will work through the new list.
 	scheduled := len(t.stale) > 0
 	t.stale = t.stale[:0]
 	for a := range t.peerLinked {
@@ -292,20 +296,19 @@ func (t *Table) rerouteAddresses() {
 	}
 }
 
-// refresh reroutes the stale anycast addresses in small batches, because others need the table, and the routing
-// protocol needs the goroutine. Until an address is refreshed, its messages use the old links, and wait if those are
-// closed.
+// refresh reroutes the stale anycast addresses in small batches, because other goroutines need Table.mu, and the routing protocol
+// needs this goroutine. Until an address is refreshed, messages use the old links, and wait if the old links are closed.
 func (t *Table) refresh() {
 	const batchSize = 50
 	t.mu.Lock()
 	batch := t.stale[max(len(t.stale)-batchSize, 0):]
 	for _, a := range batch {
-		// The address may have left the table since it became stale.
+		// The address may have left the table after becoming stale.
 		if a.refs > 0 {
 			t.routeLocked(a)
 		}
 	}
-	// The balancers are notified without the lock, when rerouteAddresses may reuse the array.
+	// Clone the batch, because rerouteAddresses may reuse the array while the balancers are notified without the lock.
 	batch = slices.Clone(batch)
 	clear(t.stale[len(t.stale)-len(batch):])
 	t.stale = t.stale[:len(t.stale)-len(batch)]

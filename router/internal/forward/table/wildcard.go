@@ -9,24 +9,25 @@ import (
 	"github.com/posthouse/posthouse/router/internal/syncutil"
 )
 
-// A pattern is an entry of the Table like any address: it has local consumers and interested routers, and is announced by
-// its name. Nothing is published to it. Instead, the Targets of an address refer to the patterns that match
-// it, and their audience is the union of all, so a router gets one copy however many of its patterns match (G5).
+// A pattern is an entry of the Table like any address: a pattern has local consumers and interested routers, and is announced by
+// name. Nothing is published to a pattern. Instead, the Targets of an address refer to the matching patterns. The audience is the
+// union of the audiences of the address and these patterns. So a router that is interested in both orders.* and orders.# gets one
+// copy of a message to orders.eu (G5).
 //
-// Patterns are matched lazily. A change to any pattern only increments a version, and Address.Targets matches again when
-// it finds its snapshot older than that. Updating the matching addresses at once would cost each attach a time proportional
-// to the number of addresses. Matching does not take Table.mu, so a client that keeps attaching and detaching does not hold up
-// the publishers of other addresses.
+// Patterns are matched lazily. A change to any pattern only increments wildcards.version, and Address.Targets matches again when
+// the address's snapshot has an older version. Updating the matching addresses at once would make each attach take time
+// proportional to the number of addresses. Matching does not take Table.mu, so a client that keeps attaching and detaching does
+// not delay the publishers of other addresses.
 
-// maxCachedMatches bounds the patterns that an address remembers, or memory would grow with addresses times patterns. An
-// address with more is matched for each message, which costs less than the copies for them.
+// maxCachedMatches bounds the matching patterns that an address caches, or memory would grow with addresses times patterns. An
+// address with more matches is matched again for each message, which costs less than making the copies for so many patterns.
 const maxCachedMatches = 16
 
 // wildcards indexes the patterns of a Table.
 type wildcards struct {
 	version  atomic.Uint64              // incremented when the matches of any address may have changed; 0 before the first pattern
 	patterns model.PatternMap[*Address] // see Table.indexMu
-	matched  syncutil.Set[*Address]     // the addresses that remember a pattern
+	matched  syncutil.Set[*Address]     // the addresses that have cached a matching pattern
 	swept    uint64                     // the version at the last sweep; guarded by Table.mu
 }
 
@@ -37,7 +38,7 @@ func (w *wildcards) invalidate() {
 	}
 }
 
-// sweep discards the remembered matches after a change, so that an idle address does not keep former patterns in memory.
+// sweep discards the cached matches after a change, so that an idle address does not keep deleted patterns in memory.
 func (w *wildcards) sweep() {
 	version := w.version.Load()
 	if w.swept == version {
@@ -53,9 +54,9 @@ func (w *wildcards) sweep() {
 // matches is what the patterns contribute to the targets of an address.
 type matches struct {
 	version  uint64
-	exact    *Targets           // to which they were added
-	patterns []*Address         // those with local consumers
-	audience multicast.Audience // the routers that are interested in any pattern
+	exact    *Targets           // the exact targets that the matches extend
+	patterns []*Address         // the matching patterns with local consumers
+	audience multicast.Audience // the routers that are interested in any matching pattern
 }
 
 func (t *Targets) patterns() []*Address {
@@ -73,7 +74,7 @@ func (t *Targets) HasWildcards() bool {
 // Audience returns the other routers to which messages are multicast.
 func (t *Targets) Audience() multicast.Audience { return t.audience }
 
-// Targets returns the current targets. It takes no lock unless it must match the patterns again.
+// Targets returns the current targets. It takes no lock unless the patterns must be matched again.
 func (a *Address) Targets() *Targets {
 	w := &a.table.wildcards
 	exact := a.exact.Load()
@@ -95,10 +96,11 @@ func (a *Address) Targets() *Targets {
 	return t
 }
 
-// withMatches adds the patterns that match an address to its exact targets. The cost depends on the shapes of the patterns, and not
-// on their number.
+// withMatches returns an address's exact targets, extended by the matching patterns. The cost of matching depends on the shapes
+// of the patterns, and not on the number of patterns.
 func (t *Table) withMatches(address string, exact *Targets) *Targets {
-	m := &matches{exact: exact, version: t.wildcards.version.Load()} // first, so that a concurrent change leaves the result stale
+	// Read the version first, so that a concurrent change leaves the result stale.
+	m := &matches{exact: exact, version: t.wildcards.version.Load()}
 	var nodes []string
 	avoidsBundles := exact.avoidsBundles
 	for _, p := range t.match(make([]*Address, 0, 8), address) {
@@ -108,7 +110,7 @@ func (t *Table) withMatches(address string, exact *Targets) *Targets {
 			m.patterns = append(m.patterns, p)
 		}
 		for _, node := range targets.audience.Nodes() {
-			// Another router's pattern counts only if that router's grant covers it (G13).
+			// Another router's pattern counts only if that router's grant covers the pattern (G13).
 			if i, known := slices.BinarySearch(nodes, node); !known && t.cfg.Guard.Grant(node).AllowsAddress(p.Name) {
 				nodes = slices.Insert(nodes, i, node)
 			}
@@ -133,16 +135,17 @@ func (t *Table) match(found []*Address, address string) []*Address {
 		return true
 	})
 	t.indexMu.RUnlock()
-	// An empty address is a flush marker's. The policy is asked only after a match, which spares most addresses the
-	// cost.
+	// Only a flush marker has an empty address. The policy is consulted only after a match, which saves that cost for most
+	// addresses.
 	if len(found) > 0 && (address == "" || model.IsPattern(address) || !t.hooks.IsMatchable(address)) {
 		return nil
 	}
 	return found
 }
 
-// changesMatches reports whether the addresses that a pattern matches must learn of its new targets. They read its
-// consumers for each message, so only the first and the last one matter. old is nil for a new pattern, which has none.
+// changesMatches reports whether a pattern's new targets invalidate the cached matches. An address reads a pattern's local
+// consumers for each message, so of these consumers only the first to attach and the last to detach matter. old is nil for a new
+// pattern, which has no consumers yet.
 func changesMatches(old, next *Targets) bool {
 	if old == nil {
 		return false

@@ -17,29 +17,34 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// A temporary queue is one list of messages, from which its consumers pull. Each consumer has a position in the list, and takes the
-// next message that it selects whenever it has credit. A message that it gives back returns to its place.
+// A temporary queue is one list of messages, from which the consumers pull. Each consumer has a position in the list. Whenever a
+// consumer has credit, the consumer takes the next message that matches its selector. A message that a consumer gives back
+// returns to its original place.
 //
-// One dispatcher serves the consumers in turn. For a few consumers without selectors, that is the goroutine that brings a message or
-// credit. Anything else could keep a goroutine busy that other users share (G15), so a goroutine of the queue does it.
+// For example, the list holds messages 1 to 3, and consumer A selects only message 3. A skips 1 and 2, and takes 3. Messages 1
+// and 2 stay in the list for other consumers, and A's position is 2.
+//
+// One dispatcher serves the consumers round-robin. With up to maxInlineConsumers consumers and no selectors, the dispatcher is
+// the goroutine that brings a message or credit. More work could keep a goroutine busy that other users share (G15), so the queue
+// then starts its own goroutine (Queue.run).
 
 const (
 	// queueFactor is how many times more messages a queue buffers than a topic subscriber. The byte limit is the same.
 	queueFactor = 10
-	// maxInlineConsumers is how many consumers are served without a goroutine.
+	// maxInlineConsumers is how many consumers are served without the queue's own goroutine.
 	maxInlineConsumers = 16
-	// maxImmediateRetries is how often a message that its consumer gives back comes again at once. Applications expect a rollback to
-	// keep the order. After that the message waits for the next tick, and goes to the end. So one that always fails causes no
-	// busy loop, and does not block the queue.
+	// maxImmediateRetries is how often a message that a consumer gives back is redelivered at once, because applications expect a
+	// rollback to preserve the order. After that, the message waits for the next tick and moves to the end of the list, so that a
+	// poison message neither causes a busy loop nor blocks the queue.
 	maxImmediateRetries = 5
 )
 
-// Queue holds the messages of a temporary queue at the router that created it. Each message goes to one local consumer. Consumers
-// at other routers get a copy of each message, like topic subscribers. Its methods are safe for concurrent use.
+// Queue holds the messages of a temporary queue at the router that created the queue. Each message goes to one local consumer.
+// Consumers at other routers get a copy of each message, like topic subscribers. The methods are safe for concurrent use.
 type Queue struct {
 	address     *table.Address
 	subscribers *subscriber.Set
-	activity    subscriber.Activity // of any consumer
+	activity    subscriber.Activity // combined for all consumers
 
 	mu        sync.Mutex
 	messages  buffer.Buffer      // charged to the queue's creator
@@ -61,9 +66,9 @@ type Consumer struct {
 	subscriber *subscriber.Subscriber
 
 	// Guarded by Queue.mu.
-	skippedUpTo uint64 // it does not select the messages up to this buffer.Copy.Seq
-	selective   bool   // it has a selector, or has skipped a message because of its size
-	returns     uint64 // Queue.returns when passed was last reset
+	skippedUpTo uint64 // the position: the consumer has skipped the waiting messages up to this buffer.Copy.Seq
+	selective   bool   // the consumer has a selector, or has skipped a message that was too large
+	returns     uint64 // Queue.returns when skippedUpTo was last reset
 	draining    bool
 	flows       uint32 // endpoint.Sender.Flows at the drain request
 }
@@ -76,7 +81,7 @@ func newQueue(address *table.Address, subscribers *subscriber.Set, creator *endp
 }
 
 func (q *Queue) dropLocked(_ *delivery.Delivery, _ int, cause delivery.Cause, _ *endpoint.Batch) {
-	q.countDroppedLocked(cause) // a queue holds no runs
+	q.countDroppedLocked(cause) // a queue holds no bundles, so a copy is one message
 }
 
 func (q *Queue) countDroppedLocked(cause delivery.Cause) {
@@ -88,7 +93,7 @@ func (q *Queue) countDroppedLocked(cause delivery.Cause) {
 func (q *Queue) Offer(d *delivery.Delivery, b *endpoint.Batch) bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	// A stream cannot wait for a consumer that has yet to attach, because its publisher would wait too.
+	// A stream cannot wait for a consumer to attach, because the stream's publisher would have to wait too.
 	if q.closed || (d.IsStream() && len(q.consumers) == 0) {
 		return true
 	}
@@ -119,17 +124,19 @@ func (q *Queue) enqueueLocked(m buffer.Copy, b *endpoint.Batch) {
 		return
 	}
 	if m.Delivery.IsStream() && !q.messages.IsMoving(time.Now()) && !slices.ContainsFunc(q.consumers, (*Consumer).hasCredit) {
-		// The consumers have taken nothing for a whole timeout. Each stream would cost its publisher another.
+		// The consumers have taken nothing for Window.Timeout. Each buffered stream would block its publisher for another
+		// timeout.
 		q.countDroppedLocked(delivery.DropTime)
 		return
 	}
 	if q.messages.NeedsSweep() {
 		q.sweepLocked(time.Now(), b)
 	}
-	// A responder serves many temporary queues, so one of them paces it only when it is half full.
+	// A responder publishes to many temporary queues, so a single queue paces the responder only when that queue is half full.
 	m.Paced = active && m.Delivery.IsPaced() && !q.messages.Fits(&m, 2)
 	m.Expires = m.Delivery.IsStream()
-	// If one message must go, it is not the new one while an older one has been skipped, as a late reply is by a selector.
+	// If the queue is full, evict old messages that a consumer has skipped, rather than drop the new message. A typical example
+	// is a late reply that no selector matches.
 	for !m.Paced && !q.messages.Fits(&m, 1) && q.messages.Copies()[0].Seq <= q.skipped {
 		q.countDroppedLocked(delivery.DropWindow)
 		q.messages.Remove(0, b)
@@ -139,7 +146,8 @@ func (q *Queue) enqueueLocked(m buffer.Copy, b *endpoint.Batch) {
 
 func hasRemoteConsumers(t *table.Targets) bool { return len(t.Edges)+len(t.Peers) > 0 }
 
-// forwardIfOnlyRemoteLocked reports whether only other routers have consumers, and then sends them the waiting messages.
+// forwardIfOnlyRemoteLocked reports whether all consumers are at other routers. If so, it forwards the waiting messages to these
+// routers.
 func (q *Queue) forwardIfOnlyRemoteLocked(b *endpoint.Batch) bool {
 	targets := q.address.Targets()
 	if len(targets.Subscribers) > 0 || !hasRemoteConsumers(targets) {
@@ -165,7 +173,8 @@ func (q *Queue) sweepLocked(now time.Time, b *endpoint.Batch) {
 		}
 	}
 	if betweenConsumers := rules.UnpaceUpTo == math.MaxUint64 && q.subscribers.IsActive(&q.activity); betweenConsumers {
-		// An application may attach a new consumer for each message.
+		// No attached consumer is active, but the queue was active just now. An application may attach a new consumer for each
+		// message, so only the skipped messages stop pacing.
 		rules.UnpaceUpTo = q.skipped
 	}
 	q.messages.Sweep(now, rules, b)
@@ -201,7 +210,7 @@ func (q *Queue) returnPostponedLocked() {
 	q.postponed = nil
 }
 
-// close discards the messages because the address has ended.
+// close discards the messages because the address has been deleted.
 func (q *Queue) close() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -213,7 +222,7 @@ func (q *Queue) close() {
 	q.messages.Shrink()
 }
 
-// Attach adds a subscriber of the queue's address, whose link has been accepted.
+// Attach adds a subscriber of the queue's address as a consumer. The subscriber's link must have been accepted.
 func (q *Queue) Attach(s *subscriber.Subscriber) *Consumer {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -222,7 +231,9 @@ func (q *Queue) Attach(s *subscriber.Subscriber) *Consumer {
 	if s.HasSelector() {
 		c.markSelectiveLocked()
 	}
-	q.returnPostponedLocked() // an application may attach a consumer for each message, and release the prefetched ones
+	// An application may attach a new consumer for each message, and release the prefetched messages each time. The new consumer
+	// must not have to wait for the next tick to get these messages.
+	q.returnPostponedLocked()
 	return c
 }
 
@@ -233,19 +244,19 @@ func (c *Consumer) markSelectiveLocked() {
 	}
 }
 
-// Detach undoes Attach. The consumer's unsettled messages return with their outcomes.
+// Detach undoes Attach. The consumer's unsettled messages return to the queue later, when their outcomes are reported.
 func (c *Consumer) Detach() {
 	q := c.queue
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.consumers = syncutil.Without(q.consumers, c)
-	q.unserved = len(q.consumers) // the turns have shifted
+	q.unserved = len(q.consumers) // the consumers' indexes have shifted, so restart the round
 	if c.selective {
 		q.selective--
 	}
 }
 
-// Credit sends the consumer what its credit allows, and then completes its drain (2.6.7).
+// Credit sends the consumer as many messages as the link's credit allows, and then completes a requested drain (AMQP 2.6.7).
 func (c *Consumer) Credit(b *endpoint.Batch) {
 	q := c.queue
 	q.mu.Lock()
@@ -255,7 +266,8 @@ func (c *Consumer) Credit(b *endpoint.Batch) {
 	q.dispatchLocked(b)
 }
 
-// Backlog returns how many messages wait, since when none has left, and how many it has dropped.
+// Backlog returns the number of waiting messages, the time since which no message has left the queue, and the number of messages
+// dropped so far.
 func (q *Queue) Backlog() (waiting int, since time.Time, dropped uint64) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -272,7 +284,8 @@ func (q *Queue) nextTurnLocked() *Consumer {
 	return q.consumers[i]
 }
 
-// dispatchLocked serves the consumers until none takes a message, or has the queue's goroutine do that.
+// dispatchLocked serves the consumers until no consumer takes a message. If inline dispatch is not allowed, the queue's goroutine
+// serves them instead.
 func (q *Queue) dispatchLocked(b *endpoint.Batch) {
 	q.unserved = len(q.consumers)
 	for q.unserved > 0 && q.dispatchesInlineLocked() {
@@ -285,7 +298,7 @@ func (q *Queue) dispatchLocked(b *endpoint.Batch) {
 	}
 }
 
-// run is the queue's goroutine.
+// run is the queue's goroutine. It holds user.Background for each turn, so that one user's queues share a processor.
 func (q *Queue) run(user *subscriber.User) {
 	for running := true; running; {
 		user.Background.Lock()
@@ -330,7 +343,7 @@ func (c *Consumer) pullLocked(b *endpoint.Batch) bool {
 		selected = c.selectsUnlocking(m.Delivery)
 		i = q.messages.Search(c.skippedUpTo + 1)
 		if changed := i == q.messages.Len() || q.messages.Copies()[i].Seq != m.Seq || c.returns != q.returns; changed {
-			return true // the next turn looks again
+			return true // the list changed while unlocked, so the next turn retries
 		}
 	}
 	switch {
@@ -354,7 +367,7 @@ func (c *Consumer) skipLocked(i int, b *endpoint.Batch) {
 	q.skipped = max(q.skipped, m.Seq)
 	mayTake := func(other *Consumer) bool { return other.skippedUpTo < m.Seq }
 	if m.Delivery.IsStream() && !slices.ContainsFunc(q.consumers, mayTake) {
-		// Its publisher must not wait for a consumer that has yet to attach.
+		// No consumer wants the stream, and the publisher must not wait for another consumer to attach.
 		q.countDroppedLocked(delivery.DropWindow)
 		q.messages.Remove(i, b)
 	}
@@ -362,7 +375,7 @@ func (c *Consumer) skipLocked(i int, b *endpoint.Batch) {
 
 func (c *Consumer) hasCredit() bool { return c.subscriber.Link.Credit() > 0 }
 
-// selectsUnlocking evaluates the consumer's selector. Meanwhile it releases the queue's lock, for which publishers wait.
+// selectsUnlocking evaluates the consumer's selector. It releases Queue.mu meanwhile, because publishers wait for that lock.
 func (c *Consumer) selectsUnlocking(d *delivery.Delivery) bool {
 	d.Retain()
 	defer d.Release()
@@ -377,7 +390,7 @@ func (c *Consumer) fits(d *delivery.Delivery) bool {
 	return limit == 0 || uint64(d.Content.Size()) <= limit
 }
 
-// sendLocked reports whether the consumer has taken m.
+// sendLocked tries to send m, and reports whether the consumer has taken m.
 func (c *Consumer) sendLocked(m buffer.Copy, b *endpoint.Batch) bool {
 	q := c.queue
 	if !q.messages.Memory.MayHold(m.Delivery.Content.Buffer()) {
@@ -405,7 +418,7 @@ func (r *receipt) Settled(outcome amqp.DeliveryState, lost bool, b *endpoint.Bat
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if modified, ok := outcome.(amqp.Modified); ok && modified.UndeliverableHere {
-		// The queue usually has no other consumer, so keeping the message would only fill it.
+		// The queue usually has no other consumer, so keeping the message would only fill the queue.
 		q.countDroppedLocked(delivery.DropFailures)
 	}
 	switch givenBack := m.Settle(outcome); {

@@ -1,6 +1,7 @@
 // Package temporary implements temporary addresses: their lifetime across routers ([Registry]), and their messages ([Queue]).
 //
-// The name _temp/<node>/<random> includes the owner, so a reply can be routed before any announcement could arrive.
+// The router that creates an address is the address's owner. The name _temp/<node>/<random> includes the owner, so a reply can be
+// routed before any announcement could arrive.
 package temporary
 
 import (
@@ -15,11 +16,11 @@ import (
 	"github.com/posthouse/posthouse/router/internal/naming"
 )
 
-// Upstream passes local state on to the peers at an interior router, and to the interior router at an edge. Its methods are called
+// Upstream sends local state to the peers of an interior router, or to the interior router of an edge. The methods are called
 // under the registry's lock, and must not block.
 type Upstream interface {
-	// SetTemporaryLinked tells owner, the router that created a temporary address, whether this router has links to it.
-	// It returns true instead if owner is an edge that is attached to this router.
+	// SetTemporaryLinked tells owner, the router that created a temporary address, whether this router has links to the address.
+	// If owner is an edge that is attached to this router, the method returns true instead.
 	SetTemporaryLinked(owner, address string, linked bool) (localEdge bool)
 	// TemporaryDeleted tells a router that has links to a temporary address that the address is gone.
 	TemporaryDeleted(node, address string)
@@ -32,16 +33,20 @@ type Edges interface {
 	SetTemporaryLinked(edge, address string, linked bool) bool
 }
 
-// DeletionHandler is the data of a link that may outlive its address.
+// DeletionHandler is implemented by the endpoint.Link.Data of a link that may outlive its temporary address.
 type DeletionHandler interface {
-	// HandleAddressDeleted is called on the link's reader goroutine. If it returns false, the link is detached.
+	// HandleAddressDeleted is called on the link's reader goroutine. If the result is false, the link is detached.
 	HandleAddressDeleted() bool
 }
 
-// Registry implements the lifetime of temporary addresses (3.5.10 to 3.5.13). It tracks the addresses that this
-// router owns, and the local links to those of other routers. Each router tells an address's owner whether it has links
-// to it, and the owner tells those routers when the address is deleted. An interior router does both on behalf of its
-// edges.
+// Registry implements the lifetime of temporary addresses (AMQP 3.5.10 to 3.5.13). It tracks the addresses that this router owns,
+// and the local links to the addresses of other routers.
+//
+// Links at any router can keep an address alive. So each router tells the owner whether the router has links to the address, and
+// the owner tells these routers when the address is deleted. An interior router does both on behalf of its edges.
+//
+// For example, router A owns a delete-on-no-links address, and the only remaining link is at router B. A deletes the address when
+// B reports that the link has detached, or when B has been unreachable for staleLinkTimeout (10 s).
 type Registry struct {
 	node        string
 	table       *table.Table
@@ -52,7 +57,7 @@ type Registry struct {
 	mu       sync.Mutex
 	all      map[string]*entry
 	remote   map[string]map[endpoint.Link]struct{}
-	anyStale bool // some router in an entry's nodes is unconfirmed
+	anyStale bool // some entry.nodes may have an unconfirmed router
 }
 
 // NewRegistry returns the empty registry of the named router. Connect must be called next.
@@ -81,26 +86,28 @@ func (r *Registry) Close() {
 	}
 }
 
-// entry is a temporary address of this router. It can also be a proxy for the address of an attached edge, for as
-// long as other routers have links to that.
+// entry is a temporary address of this router. An entry can also be a proxy for the address of an attached edge, for as long as
+// routers have links to that address.
 type entry struct {
 	creator endpoint.Link
 	address *table.Address // nil for a proxy
 	queue   *Queue         // nil for a proxy or a topic
-	noLinks bool           // it is deleted with its last link, and not with creator (3.5.11, 3.5.13)
+	noLinks bool           // deleted with the last link, and not with creator (AMQP 3.5.11, 3.5.13)
 	links   map[endpoint.Link]struct{}
-	nodes   map[string]time.Time // routers that have links to it, and since when that is unconfirmed
+	// The routers that have links to the address, and since when the links are unconfirmed. Zero means confirmed.
+	nodes map[string]time.Time
 }
 
 // staleLinkTimeout is how long the links of an unreachable router keep an address alive.
 const staleLinkTimeout = 10 * time.Second
 
-// lifetimePolicy is a key of dynamic-node-properties (3.5.9).
+// lifetimePolicy is a key of dynamic-node-properties (AMQP 3.5.9).
 const lifetimePolicy amqp.Symbol = "lifetime-policy"
 
-// Create creates a temporary address for a link, given the address, dynamic-node-properties and capabilities of its
-// dynamic terminus. It returns the name and the properties for the attach response. An exclusive address exists until
-// Delete is called.
+// Create creates a temporary address for a link, given the address, dynamic-node-properties and capabilities of the link's
+// dynamic terminus. It returns the name and the properties for the attach response, or amqp:invalid-field. The capability
+// temporary-queue or temporary-topic makes the address exclusive. An exclusive address belongs to the connection, and exists
+// until Delete is called.
 func (r *Registry) Create(l endpoint.Link, address string, requested map[amqp.Symbol]any,
 	capabilities []amqp.Symbol) (name string, properties map[amqp.Symbol]any, err *amqp.Error) {
 	if address != "" {
@@ -136,7 +143,7 @@ func (r *Registry) Create(l endpoint.Link, address string, requested map[amqp.Sy
 	return name, map[amqp.Symbol]any{lifetimePolicy: amqp.Described{Descriptor: policy, Value: []any{}}}, nil
 }
 
-// lifetime returns the descriptor code of a lifetime policy, or 0 if v is not one. Buffered messages do not keep an
+// lifetime returns the descriptor code of a lifetime policy, or 0 if v is not a lifetime policy. Buffered messages do not keep an
 // address alive, so the two policies that mention messages behave like the other two.
 func lifetime(v any) uint64 {
 	d, ok := v.(amqp.Described)
@@ -163,8 +170,8 @@ func (r *Registry) Exists(name string) bool {
 	return r.all[name] != nil
 }
 
-// Links returns what keeps an address of this router alive: the number of local links, and for each other router that has links
-// whether it has confirmed them.
+// Links returns the links that keep an address of this router alive. local is the number of local links. confirmed has an entry
+// for each other router with links, which is false after MarkStale until that router reports the links again.
 func (r *Registry) Links(name string) (local int, confirmed map[string]bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -187,8 +194,8 @@ func (r *Registry) CreatedBy(name, user string) bool {
 	return x != nil && x.creator != nil && naming.UserOf(x.creator.Conn()) == user
 }
 
-// Attach registers a link to an address, and reports whether the address exists. If another router's address does not,
-// that router says so later.
+// Attach registers a link to an address, and reports whether the address exists. Another router's address is assumed to exist. If
+// the address is gone, the owner reports that later (RemoteDeleted).
 func (r *Registry) Attach(name string, l endpoint.Link) bool {
 	node := naming.TemporaryOwner(name)
 	if node == "" {
@@ -198,7 +205,7 @@ func (r *Registry) Attach(name string, l endpoint.Link) bool {
 	defer r.mu.Unlock()
 	if node != r.node {
 		if r.remote[name] == nil {
-			// The owner hears only of the first link and of the last.
+			// The owner is notified only of the first attach and the last detach.
 			r.remote[name] = map[endpoint.Link]struct{}{}
 			r.notifyLinkedLocked(node, name, true)
 		}
@@ -212,7 +219,7 @@ func (r *Registry) Attach(name string, l endpoint.Link) bool {
 	return x != nil
 }
 
-// Detach unregisters a link, and deletes the address if its lifetime ends with that link.
+// Detach unregisters a link, and deletes the address if the address's lifetime ends with that link.
 func (r *Registry) Detach(name string, l endpoint.Link) {
 	node := naming.TemporaryOwner(name)
 	if node == "" {
@@ -236,7 +243,7 @@ func (r *Registry) Detach(name string, l endpoint.Link) {
 		return
 	}
 	delete(x.links, l)
-	// With delete-on-close the address ends with the link that created it. An exclusive one ends with its connection.
+	// With delete-on-close the address ends with the link that created it. An exclusive address ends with the connection instead.
 	endsWithLink := l == x.creator && !x.noLinks && !naming.IsExclusive(name)
 	orphans := r.deleteLocked(name, x, endsWithLink)
 	r.mu.Unlock()
@@ -254,8 +261,8 @@ func (r *Registry) Delete(name string) {
 	detachDeleted(name, orphans)
 }
 
-// deleteLocked deletes an address if force is set, or if it has no links left and no connection owns it. It returns the
-// links that must be detached.
+// deleteLocked deletes an address if force is set, or if the address has no links left and belongs to no connection. It returns
+// the links that must be detached.
 func (r *Registry) deleteLocked(name string, x *entry, force bool) map[endpoint.Link]struct{} {
 	// noLinks needs no check: a delete-on-close address counts its creator as a link until Detach forces the deletion.
 	hasLinks := len(x.links)+len(x.nodes) > 0
@@ -272,7 +279,7 @@ func (r *Registry) deleteLocked(name string, x *entry, force bool) map[endpoint.
 		r.table.Release(x.address)
 	}
 	if edge := naming.TemporaryOwner(name); edge != r.node && !force {
-		// x was a proxy that has lost its last link. The edge owns the address and decides whether it ends.
+		// x was a proxy that has lost its last link. The edge owns the address, and decides whether to delete the address.
 		r.edges.SetTemporaryLinked(edge, name, false)
 	}
 	for node := range x.nodes {
@@ -281,7 +288,7 @@ func (r *Registry) deleteLocked(name string, x *entry, force bool) map[endpoint.
 	return x.links
 }
 
-// detachDeleted ends the links of a deleted address, except for survivors.
+// detachDeleted detaches the links of a deleted address, unless a link's DeletionHandler keeps the link.
 func detachDeleted(name string, links map[endpoint.Link]struct{}) {
 	for l := range links {
 		l.Post(func() {
@@ -307,13 +314,13 @@ func (r *Registry) setRemoteLinkedLocked(node, name string, linked bool) (orphan
 	x := r.all[name]
 	switch edge := naming.TemporaryOwner(name); {
 	case x == nil && linked && edge != r.node:
-		// This is the first link to an edge's address. A proxy collects the links of all routers on the edge's behalf.
-		// If the edge has moved, the routers report their links to its new parent instead.
+		// This is the first link to an edge's address. A proxy collects the links of all routers on the edge's behalf. If the
+		// edge has moved, the routers report their links to the edge's new parent instead.
 		if r.edges.SetTemporaryLinked(edge, name, true) {
 			r.all[name] = &entry{noLinks: true, nodes: map[string]time.Time{node: {}}}
 		}
 	case x == nil && linked:
-		// The other router has attached a link to an address that does not exist, and must detach it.
+		// The other router has attached a link to an address that does not exist, and must detach the link.
 		r.upstream.TemporaryDeleted(node, name)
 	case x == nil:
 		// The address is gone already.
@@ -336,7 +343,8 @@ func (r *Registry) RemoteDeleted(name string) {
 	detachDeleted(name, links)
 }
 
-// MarkStale marks the links of a router as unconfirmed. They expire unless the router reports them again.
+// MarkStale marks the links of a router as unconfirmed. The links expire after staleLinkTimeout unless the router reports them
+// again.
 func (r *Registry) MarkStale(node string, now time.Time) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -348,8 +356,7 @@ func (r *Registry) MarkStale(node string, now time.Time) {
 	}
 }
 
-// expire drops the links that have been unconfirmed for staleLinkTimeout, and deletes the addresses that have no
-// others.
+// expire drops the links that have been unconfirmed for staleLinkTimeout, and deletes the addresses that have no other links.
 func (r *Registry) expire(now time.Time) {
 	ended := map[string]map[endpoint.Link]struct{}{}
 	r.mu.Lock()
@@ -376,8 +383,8 @@ func (r *Registry) expire(now time.Time) {
 	}
 }
 
-// WithLinksTo calls f with the addresses of a router and its edges to which there are local links. The set does not
-// change until f returns.
+// WithLinksTo calls f with the addresses that have local links and are owned by node or by node's edges. f runs under the
+// registry's lock, so the set does not change until f returns.
 func (r *Registry) WithLinksTo(node string, f func(names []string)) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -412,7 +419,7 @@ func (r *Registry) queues() (list []*Queue) {
 	return list
 }
 
-// DetachLater calls Detach after staleLinkTimeout. It is for the lost link of an edge, whose clients may still use the
+// DetachLater calls Detach after staleLinkTimeout. The delay is for the lost link of an edge, whose clients may still use the
 // address.
 func (r *Registry) DetachLater(name string, l endpoint.Link) {
 	if naming.TemporaryOwner(name) != "" {
@@ -442,8 +449,8 @@ func (r *Registry) EdgeAttached(edge string) {
 	}
 }
 
-// EdgeDetached drops the proxies for the addresses of an edge that has left. Other routers report their links to its
-// next parent.
+// EdgeDetached drops the proxies for the addresses of an edge that has left. Other routers report their links to the edge's next
+// parent.
 func (r *Registry) EdgeDetached(edge string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -454,7 +461,7 @@ func (r *Registry) EdgeDetached(edge string) {
 	}
 }
 
-// notifyLinkedLocked tells owner, another router, whether this router has links to its temporary address.
+// notifyLinkedLocked tells owner, another router, whether this router has links to owner's temporary address.
 func (r *Registry) notifyLinkedLocked(owner, name string, linked bool) {
 	if r.upstream.SetTemporaryLinked(owner, name, linked) {
 		r.setRemoteLinkedLocked(r.node, name, linked)
