@@ -39,7 +39,8 @@ Exit codes: 0 valid, 1 invalid.`,
 			if err != nil {
 				return fmt.Errorf("%s: %w", args[0], err)
 			}
-			// node.Check allows chains, because a node that has data starts with them. A new node would refuse to start.
+			// node.Check allows chains of dead-letter queues, because a node that already has data starts despite them. A new
+			// node would refuse to start, so check for chains here.
 			if err := new(cfg.InitialPolicy()).CheckDeadLetterChains(); err != nil {
 				return fmt.Errorf("%s: policies: %w", args[0], err)
 			}

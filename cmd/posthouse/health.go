@@ -35,7 +35,7 @@ from the environment and from the file in $POSTHOUSE_CONFIG, and cannot see the 
 Exits with 0 if the check succeeds, and with 1 if it fails.`,
 		Example: "  posthouse health\n  posthouse health --ready --metrics 127.0.0.1:9672",
 		Args:    cobra.NoArgs,
-		// This replaces the root's hook, so that the settings of client commands cannot fail a health check.
+		// Replace the root command's hook, so that invalid settings for client commands cannot fail a health check.
 		PersistentPreRun: func(*cobra.Command, []string) {},
 	}
 	ready := cmd.Flags().Bool("ready", false, "check that the node is ready, not only alive")
@@ -84,7 +84,7 @@ Exits with 0 if the check succeeds, and with 1 if it fails.`,
 	return cmd
 }
 
-// healthListener returns the address on which a node serves its health checks, and the key of the setting that holds it.
+// healthListener returns the address on which a node serves its health checks, and the key of the setting that holds the address.
 func healthListener(file string, environ []string) (address, key string, err error) {
 	for _, key = range []string{"metrics.listen", "admin.listen"} {
 		if address, err = config.Lookup(file, environ, key); address != "" || err != nil {
@@ -94,14 +94,14 @@ func healthListener(file string, environ []string) (address, key string, err err
 	return address, key, err
 }
 
-// probe requests path and copies the response to body, or returns the reason unless the status is 200.
-// source says where address came from.
+// probe requests path from address, and copies the response to body. If the status is not 200, probe returns the reason as an
+// error. source names the flag or setting that address came from, for error messages.
 func probe(ctx context.Context, address, source, path string, body io.Writer) error {
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+address+path, nil)
 	if err != nil {
 		return fmt.Errorf("%s: %w", source, err)
 	}
-	// Unlike the default transport, this one ignores $HTTP_PROXY.
+	// Unlike the default transport, this transport ignores $HTTP_PROXY.
 	response, err := (&http.Client{Transport: &http.Transport{DisableKeepAlives: true}}).Do(request)
 	if err != nil {
 		if wrapped, ok := errors.AsType[*url.Error](err); ok {

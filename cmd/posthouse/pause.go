@@ -2,8 +2,8 @@ package main
 
 import "github.com/spf13/cobra"
 
-// newPause returns a command that keeps a container alive for kubectl exec, because the image has no shell and no
-// sleep. The Helm chart's maintenance pod runs it.
+// newPause returns a command that keeps a container alive for kubectl exec, because the image has neither a shell nor a sleep
+// command. The Helm chart's maintenance pod runs the command.
 func newPause() *cobra.Command {
 	return &cobra.Command{
 		Use:    "pause",

@@ -21,8 +21,9 @@ import (
 )
 
 // newPreflight returns the command that the Helm chart runs before an upgrade or a rollback, with the new image and the new
-// configuration. It asks the nodes instead of Kubernetes, which does not know the members and learns of failures late.
-// It uses their metrics listeners, because the chart's copy of the administrator's password may be out of date.
+// configuration. The command asks the nodes instead of Kubernetes, because Kubernetes does not know the members and learns of
+// failures late. The requests go to the metrics listeners, which need no login, because the chart's copy of the administrator's
+// password may be out of date.
 func newPreflight() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:    "preflight",
@@ -46,7 +47,8 @@ func newPreflight() *cobra.Command {
 		}
 		podsChange := *from != *to
 		if podsChange {
-			// Otherwise the files may be missing on purpose: an upgrade renews a certificate whose Secret was deleted.
+			// Check the files only if the pods change. Otherwise a file may be missing on purpose, because the operator has
+			// deleted a certificate's Secret so that the upgrade renews the certificate.
 			if _, err := node.Check(cfg); err != nil {
 				return fmt.Errorf("%w; if this upgrade creates that file, %s", err, skipPreflight)
 			}
@@ -56,7 +58,7 @@ func newPreflight() *cobra.Command {
 			return fmt.Errorf("the installed number of pods is %q, which is not a number; %s", *replicas, skipPreflight)
 		}
 		if installed == 0 {
-			// A maintenance has stopped all nodes, so waiting for one would only prolong the outage.
+			// All nodes have been stopped for maintenance, so waiting for a node would only prolong the outage.
 			return nil
 		}
 		// Every failure is retried, because DNS or the network policy may not work yet in a new pod.
@@ -75,7 +77,7 @@ func newPreflight() *cobra.Command {
 			return err
 		}
 		if remaining := len(cfg.Cluster.Nodes); remaining < installed {
-			// The pods that would be deleted may be the quorum.
+			// The pods that the change would delete may form the quorum.
 			return fmt.Errorf("replicas falls from %d to %d, but the members cannot be read: %w; repair the remaining pods first, or %s",
 				installed, remaining, err, skipPreflight)
 		}
@@ -90,7 +92,7 @@ const skipPreflight = "skip the check with Helm's --no-hooks or the value prefli
 
 var errNoReadyPod = errors.New("no pod of the new configuration is ready and reachable")
 
-// checkRollout returns an error if changing to cfg would delete the pod of a member, or restart one while another is down.
+// checkRollout returns an error if changing to cfg would delete the pod of a member, or restart a pod while another pod is down.
 func checkRollout(cmd *cobra.Command, cfg *config.Config, restartsPods bool) error {
 	_, port, _ := net.SplitHostPort(cfg.Metrics.Listen) // config.Load has validated the addresses
 	var readyAddress string
@@ -105,8 +107,9 @@ func checkRollout(cmd *cobra.Command, cfg *config.Config, restartsPods bool) err
 		case err != nil:
 			notReady = fmt.Errorf("%s is not ready (%w)", pod.Name, err)
 		case restartsPods && notReady != nil:
-			// A rolling update goes from the last pod to the first. Before Kubernetes 1.37 it waits only for the pods that it
-			// has passed. So the last pods may be down, which lets an upgrade repair a failed one.
+			// A rolling update goes from the last pod to the first. Before Kubernetes 1.37, the update waits only for the pods
+			// that it has already replaced, so it would stop this pod although an earlier pod in the list is down. The last pods
+			// may be down, because they are replaced first. That lets an upgrade repair a failed pod.
 			return fmt.Errorf("the rolling update would stop %s while %w; repair that pod first, or update only that pod with "+
 				"`helm upgrade --set updateStrategy=OnDelete`; for a rollback, see \"Roll back\" in the Kubernetes guide", pod.Name, notReady)
 		default:
@@ -121,7 +124,8 @@ func checkRollout(cmd *cobra.Command, cfg *config.Config, restartsPods bool) err
 
 var memberMetric = regexp.MustCompile(`(?m)^posthouse_cluster_member_info\{.*\bmember="([^"]+)"`)
 
-// checkMembersStay returns an error if the node with the metrics listener at address knows a member that is not among pods.
+// checkMembersStay returns an error if the cluster has a member that is not among pods. It reads the member list from the metrics
+// listener at address.
 func checkMembersStay(ctx context.Context, address string, pods []string) error {
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()

@@ -27,7 +27,8 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// newServe returns the serve command. Canceling hurry ends the gradual part of the shutdown.
+// newServe returns the serve command. Canceling skipDrain ends the drain, the part of the shutdown in which clients finish their
+// work.
 func newServe(skipDrain context.Context, stderr *logqueue.Queue) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "serve",
@@ -62,13 +63,13 @@ Exit codes:
 		Args: cobra.NoArgs,
 	}
 	file := cmd.Flags().String("config", os.Getenv("POSTHOUSE_CONFIG"), "YAML configuration `FILE` [$POSTHOUSE_CONFIG]")
-	// The usual help would give every setting the type "string".
+	// Build the flag help here, because the default help would show the type "string" for every setting.
 	flagHelp := strings.TrimRight(cmd.Flags().FlagUsages(), "\n") + config.FlagUsages()
 	cmd.Annotations = map[string]string{command.FlagHelp: flagHelp}
 	config.AddFlags(cmd.Flags())
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		signal.Ignore(syscall.SIGPIPE) // the node outlives the reader of its log
-		// Catch SIGHUP before anything that can block, and until the process exits: by default it kills the process.
+		signal.Ignore(syscall.SIGPIPE) // the node keeps running if the reader of its log exits
+		// By default, SIGHUP kills the process. So catch the signal before anything that can block, and until the process exits.
 		hangups := make(chan os.Signal, 1)
 		signal.Notify(hangups, syscall.SIGHUP)
 		cfg, err := config.Load(*file, os.Environ(), cmd.Flags())
@@ -103,7 +104,7 @@ func withoutGoSyntax(_ []string, a slog.Attr) slog.Attr {
 	case nil:
 		return slog.Attr{}
 	case error, fmt.Stringer, []byte:
-		return a // the handler has a text for these
+		return a // the handler already prints these types as text
 	}
 	var items []string
 	switch value := reflect.ValueOf(a.Value.Any()); value.Kind() {
@@ -138,7 +139,7 @@ func serve(ctx, skipDrain context.Context, hangups <-chan os.Signal, cfg *config
 		} else if node.DiskIsSound(err) {
 			code = exit.Failed
 		}
-		flushAndExit(stderr, code) // no orderly shutdown: no more data may be written to the disk
+		flushAndExit(stderr, code) // Skip the orderly shutdown, because no more data may be written to the disk.
 	}
 	cfg.OpenFiles = node.OpenFileLimit()
 	node.FitMemory(cfg, log)
@@ -173,7 +174,7 @@ func runNode(ctx, skipDrain context.Context, hangups <-chan os.Signal, cfg *conf
 		}
 		return err
 	}
-	// Only now does the data directory exist, and belong to this process.
+	// This must follow node.Open, which creates the data directory and locks it for this process.
 	if report, err := logqueue.KeepCrashes(cfg.Data); err != nil {
 		log.Warn("cannot keep crash reports in the data directory; they go only to standard error", "error", err)
 	} else if report != "" {
@@ -203,11 +204,11 @@ func runNode(ctx, skipDrain context.Context, hangups <-chan os.Signal, cfg *conf
 	return err
 }
 
-// notifySystemd tells systemd that the node has started and, once ctx is done, that it is stopping. It does nothing
-// unless $NOTIFY_SOCKET is set. The caller must call wait before the process exits.
+// notifySystemd tells systemd that the node has started and, once ctx is done, that the node is stopping. It does nothing unless
+// $NOTIFY_SOCKET is set. The caller must call wait before the process exits.
 //
-// The node has started when its listeners are open. Waiting for a quorum would block `systemctl start` on the first
-// member of a new cluster until all the others were running.
+// The node counts as started when its listeners are open. Waiting for a quorum would block `systemctl start` on the first member
+// of a new cluster until all the other members were running.
 func notifySystemd(ctx context.Context, cfg *config.Config, log *slog.Logger) (wait func()) {
 	notify := func(state string) {
 		if _, err := daemon.SdNotify(false, state); err != nil {
@@ -218,7 +219,8 @@ func notifySystemd(ctx context.Context, cfg *config.Config, log *slog.Logger) (w
 	sent := make(chan struct{})
 	stop := context.AfterFunc(ctx, func() {
 		defer close(sent)
-		// The configured drain may be longer than the unit's TimeoutStopSec. Run and Close each use shutdown-timeout.
+		// Extend systemd's timeout, because the configured drain may be longer than the unit's TimeoutStopSec. Node.Run and
+		// Node.Close may each take shutdown-timeout.
 		limit := cfg.AMQP.Drain + 2*cfg.ShutdownTimeout + 30*time.Second
 		notify(fmt.Sprintf("%s\nEXTEND_TIMEOUT_USEC=%d", daemon.SdNotifyStopping, limit.Microseconds()))
 	})

@@ -1,9 +1,12 @@
-// Package bench measures a cluster through the Go client, for `posthouse bench`. The demo uses its [Publisher],
-// [Receive] and [Ledger] too.
+// Package bench measures a cluster through the Go client, for `posthouse bench`. The demo also uses [Publisher], [Receive] and
+// [Ledger].
 //
-// A run has pairs of a publisher and a consumer, each pair with a random address. A message occupies a place in its pair's
-// window until the consumer has it. A window that ended at the publisher's outcome would let the backlog grow whenever the
-// consumer is the slower one, and the latency would then only measure the length of the run.
+// A run has pairs of a publisher and a consumer, and each pair has a random address. A message is pending from when it is sent
+// until the consumer receives it, and a pair's window limits the pending messages. For example, with a window of 100, the
+// publisher sends message 101 only when the consumer has received one of the first 100 messages.
+//
+// If a message left the window as soon as the publisher got the outcome, the backlog would grow whenever the consumer is slower
+// than the publisher. The latency would then only measure the length of the run.
 package bench
 
 import (
@@ -25,29 +28,29 @@ type Workload string
 const (
 	Stored  Workload = "stored"  // to a durable subscription
 	Direct  Workload = "direct"  // to a non-durable subscriber
-	Request Workload = "request" // the same, and the subscriber replies with the body
+	Request Workload = "request" // like Direct, and the subscriber replies with the body
 )
 
 const (
-	// maxMessages bounds a run, which keeps two latencies for each message.
+	// maxMessages bounds the messages of a run, because a run keeps two latencies in memory for each message.
 	maxMessages = 10_000_000
-	// maxWindowBytes bounds the bodies in one window. It is what a node buffers for a non-durable subscriber.
+	// maxWindowBytes bounds the total size of the bodies in one window. A node buffers this much for a non-durable subscriber.
 	maxWindowBytes = 16 << 20
-	// interruptGrace is how long an interrupted run waits for the messages on their way.
+	// interruptGrace is how long an interrupted run waits for the pending messages.
 	interruptGrace = time.Second
 )
 
 // Config describes a run. All fields except Rate are required.
 type Config struct {
 	Workload Workload
-	Prefix   string        // of the addresses, without a final separator
-	Bodies   [][]byte      // of equal size; they are sent in turn
-	Pairs    int           // each has two connections
-	Window   int           // the most messages on their way in each pair
+	Prefix   string        // the start of the addresses, without a final separator
+	Bodies   [][]byte      // message bodies of equal size, sent round-robin
+	Pairs    int           // each pair has two connections
+	Window   int           // the maximum number of pending messages in each pair
 	Rate     int           // messages per second of all pairs together, or 0 for no limit
-	Duration time.Duration // publishing ends after this time,
-	MaxBytes int64         // or before the bodies exceed this total
-	Timeout  time.Duration // the wait for the last deliveries
+	Duration time.Duration // publishing ends after this time
+	MaxBytes int64         // publishing also ends before the bodies exceed this total
+	Timeout  time.Duration // how long to wait for the last deliveries
 
 	// Connect returns a new client, which Run closes.
 	Connect func(context.Context) (*client.Client, error)
@@ -55,8 +58,9 @@ type Config struct {
 	Progress func()
 }
 
-// Run measures one workload, and removes its subscriptions. If ctx ends, it stops publishing and reports the messages so far.
-// The result is nil if the run could not start. An error beside a result means that it ended early, or that the cleanup has failed.
+// Run measures one workload, and then removes the subscriptions that it has created. If ctx ends, Run stops publishing and
+// reports on the messages sent so far. The result is nil if the run could not start. A result together with an error means that
+// the run ended early, or that the cleanup failed.
 func Run(ctx context.Context, cfg Config) (result *Result, err error) {
 	size := len(cfg.Bodies[0])
 	cfg.Window = min(cfg.Window, max(1, maxWindowBytes/size))
@@ -73,7 +77,7 @@ func Run(ctx context.Context, cfg Config) (result *Result, err error) {
 		cfg.Window = p.cfg.Window
 	}
 
-	// Messages that are on their way outlive publishing. Otherwise they would count as missing.
+	// Delivery continues after publishing has ended, because the pending messages would otherwise count as missing.
 	delivering, abandon := context.WithCancelCause(context.WithoutCancel(ctx))
 	defer abandon(nil)
 	stop := context.AfterFunc(ctx, func() {

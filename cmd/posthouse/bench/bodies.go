@@ -1,6 +1,7 @@
 package bench
 
-// A body of zeros, or one body sent repeatedly, compresses to almost nothing and so hides the cost of storing it.
+// The bodies vary because a body of zeros, or one body sent repeatedly, would compress to almost nothing and hide the cost of
+// storage.
 
 import (
 	"fmt"
@@ -11,7 +12,7 @@ import (
 // MinBodySize is the size of the smallest body, in bytes.
 const MinBodySize = 16
 
-// bodyCount returns the number of bodies in a set: enough that no compression window contains one of them twice.
+// bodyCount returns the number of bodies in a set, which is large enough that no compression window contains the same body twice.
 func bodyCount(size int) int { return min(max(16<<20/size, 3), 1<<14) }
 
 // RandomBodies returns a set of incompressible bodies of size bytes each. The result is the same on every call.
@@ -20,14 +21,14 @@ func RandomBodies(size int) [][]byte {
 	bodies := make([][]byte, bodyCount(size))
 	for i := range bodies {
 		bodies[i] = make([]byte, size)
-		_, _ = source.Read(bodies[i]) // it never fails
+		_, _ = source.Read(bodies[i]) // never fails
 	}
 	return bodies
 }
 
-// JSONBodies returns a set of JSON objects of size bytes each, which must be at least MinBodySize. They resemble a cloud's
-// notifications: recurring keys and words, with unique identifiers, times and numbers. The result is the same on every
-// call.
+// JSONBodies returns a set of JSON objects of size bytes each. size must be at least MinBodySize. The objects resemble the
+// notifications of a cloud platform: recurring keys and words, with unique identifiers, times and numbers. The result is the same
+// on every call.
 func JSONBodies(size int) [][]byte {
 	r := rand.New(rand.NewPCG(1, 2))
 	bodies := make([][]byte, bodyCount(size))

@@ -13,11 +13,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/client"
 )
 
-// Ledger records the outcome and the delivery of each message that some publishers send to one consumer, and bounds the
-// messages on their way. Its methods are safe for concurrent use.
+// Ledger records the outcome and the delivery of each message that one or more publishers send to one consumer. A Ledger also
+// bounds the pending messages, which have been sent but not delivered. It is safe for concurrent use.
 type Ledger struct {
 	size   int64
-	window *semaphore.Weighted // each pending message holds one of its size places
+	window *semaphore.Weighted // has size slots; each pending message holds one slot
 
 	mu      sync.Mutex
 	sent    int
@@ -27,8 +27,8 @@ type Ledger struct {
 
 	duplicated, reordered, neverSent int
 
-	delivered, confirmed []time.Duration // latencies
-	last                 time.Time       // of the latest delivery or confirmation
+	delivered, confirmed []time.Duration // latencies until delivery, and until acceptance or reply
+	last                 time.Time       // time of the latest delivery or confirmation
 }
 
 // entry is a message that has been sent.
@@ -41,7 +41,7 @@ type entry struct {
 // subject returns the subject by which the consumer recognizes the message.
 func (e entry) subject() string { return strconv.Itoa(e.number) }
 
-// NewLedger returns a ledger that lets window messages be undelivered at once.
+// NewLedger returns a ledger that allows at most window pending messages.
 func NewLedger(window int) *Ledger {
 	return &Ledger{
 		size: int64(window), window: semaphore.NewWeighted(int64(window)),
@@ -50,7 +50,9 @@ func NewLedger(window int) *Ledger {
 }
 
 // admit waits for room in the window, and records a new message. ok is false if ctx has ended.
-// Its latency counts from due, unless that is zero. Otherwise a stall would show in only one window of messages.
+//
+// If due is not zero, the message's latency counts from due instead of from the current time. Otherwise a stall would raise the
+// latency of only the messages in the window, and not of the messages that the stall has delayed.
 func (l *Ledger) admit(ctx context.Context, publisher int, due time.Time) (e entry, ok bool) {
 	if l.window.Acquire(ctx, 1) != nil {
 		return entry{}, false
@@ -63,7 +65,8 @@ func (l *Ledger) admit(ctx context.Context, publisher int, due time.Time) (e ent
 	return e, true
 }
 
-// settle records the outcome or reply of a message. Unless err matches client.ErrOutcomeUnknown, a failed one must never arrive.
+// settle records that a message was accepted or answered, or that it failed with err. A failed message must never be delivered,
+// unless err matches client.ErrOutcomeUnknown.
 func (l *Ledger) settle(e entry, err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -75,9 +78,9 @@ func (l *Ledger) settle(e entry, err error) {
 	l.confirmed = append(l.confirmed, l.last.Sub(e.sent))
 }
 
-// Deliver records that the consumer has received the message with a subject.
+// Deliver records that the consumer has received the message with the given subject.
 func (l *Ledger) Deliver(subject string) {
-	number, _ := strconv.Atoi(subject) // 0 for a foreign message
+	number, _ := strconv.Atoi(subject) // 0 for a message that another client has sent
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if number < 1 || number > l.sent {
@@ -104,7 +107,7 @@ func (l *Ledger) Deliver(subject string) {
 func (l *Ledger) awaitDeliveries(ctx context.Context, timeout time.Duration) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	_ = l.window.Acquire(ctx, l.size) // what stays pending is reported as missing
+	_ = l.window.Acquire(ctx, l.size) // messages that stay pending are reported as missing
 }
 
 // Totals summarizes a ledger. The last four fields count broken guarantees.
@@ -138,7 +141,7 @@ func (l *Ledger) Totals() Totals {
 		}
 		switch _, isPending := l.pending[number]; {
 		case isPending:
-			t.Lost-- // nothing has promised its delivery
+			t.Lost-- // the message was not accepted, so it is not lost
 		case isUnknown:
 			t.UnknownDelivered++
 		default:

@@ -14,22 +14,22 @@ import (
 type Publisher struct {
 	Link   *client.Publisher
 	Ledger *Ledger
-	Index  int      // among the publishers of the ledger
-	Bodies [][]byte // they are sent in turn
-	Window int      // the most messages without an outcome
+	Index  int      // distinguishes the publishers that share Ledger
+	Bodies [][]byte // message bodies, sent round-robin
+	Window int      // the maximum number of messages without an outcome
 	// Settled is called with the outcome of each message, concurrently.
 	Settled func(error)
 
-	awaitTurn func(i int) (due time.Time)                 // if set, it paces the messages
-	request   func(context.Context, client.Message) error // if set, it sends each message instead of Link
+	awaitTurn func(i int) (due time.Time)                 // if set, waits until message i is due
+	request   func(context.Context, client.Message) error // if set, sends each message instead of Link
 }
 
-// Run sends count messages, or fewer if publishing ends, and waits for their outcomes until ctx ends.
-// It stops at a message that it cannot send, and returns that error.
+// Run sends count messages, or fewer if the context publishing ends, and waits for their outcomes until ctx ends. If a message
+// cannot be sent, Run stops and returns the error.
 func (p *Publisher) Run(ctx, publishing context.Context, count int) error {
 	var outcomes errgroup.Group
 	outcomes.SetLimit(p.Window)
-	defer func() { _ = outcomes.Wait() }() // their errors go to Settled
+	defer func() { _ = outcomes.Wait() }() // the errors are passed to Settled
 	for i := range count {
 		var due time.Time
 		if p.awaitTurn != nil {
@@ -52,7 +52,7 @@ func (p *Publisher) Run(ctx, publishing context.Context, count int) error {
 	return nil
 }
 
-// send returns a function that waits until m is accepted or, if it is a request, answered.
+// send returns a function that waits until m is accepted or, if m is a request, answered.
 func (p *Publisher) send(ctx context.Context, m client.Message) (wait func(context.Context) error, err error) {
 	if p.request != nil {
 		return func(ctx context.Context) error { return p.request(ctx, m) }, nil
@@ -69,13 +69,13 @@ func (p *Publisher) settle(e entry, err error) {
 	p.Settled(err)
 }
 
-// Receive returns the next delivery, which it has acknowledged.
+// Receive waits for the next delivery, acknowledges it, and returns it.
 func Receive(ctx context.Context, consumer *client.Consumer) (*client.Delivery, error) {
 	d, err := consumer.Receive(ctx)
 	if err != nil {
 		return nil, err
 	}
-	// After a failover the message comes again, and counts as a duplicate.
+	// ErrDeliveryLost is not fatal: after a failover the message is redelivered, and counts as a duplicate.
 	if err := d.Ack(); err != nil && !errors.Is(err, client.ErrDeliveryLost) {
 		return nil, err
 	}

@@ -12,24 +12,25 @@ import (
 )
 
 const (
-	// expiry is how long the subscription of a killed run remains.
+	// expiry is how long a subscription remains if its run is killed before the cleanup.
 	expiry = time.Minute
-	// backlogWindows is the room that a subscription needs, in windows. Delivered messages stay until their acknowledgments are stored.
+	// backlogWindows is the backlog capacity that a subscription needs, in windows. One window is not enough, because delivered
+	// messages stay in the backlog until their acknowledgments are stored.
 	backlogWindows = 4
-	// spareBytes is further room, because acknowledgments can lag by many windows if those are small.
+	// spareBytes is additional capacity, because acknowledgments can lag by many windows if the window is small.
 	spareBytes = 4 << 20
-	// envelopeBytes is a generous estimate of what a stored message has besides its body.
+	// envelopeBytes is a generous estimate of the size of a stored message without its body.
 	envelopeBytes = 512
 )
 
 // pair is a publisher and a consumer on an address of their own.
 type pair struct {
 	cfg     Config
-	index   int    // among the pairs of the run
-	name    string // of the durable subscription
+	index   int    // position among the pairs of the run
+	name    string // name of the durable subscription
 	address string
 
-	// Each is nil until open has got that far.
+	// Each of these fields is nil until open has created its value.
 	sending, receiving *client.Client
 	publisher          *client.Publisher
 	consumer           *client.Consumer
@@ -49,7 +50,8 @@ func (p *pair) open(ctx context.Context) (err error) {
 	if p.receiving, err = p.cfg.Connect(ctx); err != nil {
 		return err
 	}
-	// The publisher comes first and demands a topic, so that a queue policy refuses it before anything is created.
+	// Attach the publisher first, and require a topic. If the policy makes the address a queue, the attach then fails before
+	// anything is created.
 	if p.publisher, err = p.sending.NewPublisher(ctx, "topic://"+p.address, &client.PublisherOptions{Window: p.cfg.Window}); err != nil {
 		return err
 	}
@@ -61,12 +63,14 @@ func (p *pair) open(ctx context.Context) (err error) {
 		s.Limits.MaxBytes = backlogWindows*int64(p.cfg.Window)*messageBytes + spareBytes
 		s.Limits.MaxMessages = s.Limits.MaxBytes / messageBytes
 	}
-	// An interrupted attach could create the subscription, and leave no consumer with which to remove it.
+	// Do not cancel the attach, because an interrupted attach could create the subscription and leave no consumer with which to
+	// remove it.
 	if p.consumer, err = p.receiving.Subscribe(context.WithoutCancel(ctx), s); err != nil {
 		return err
 	}
 	if p.cfg.Workload == Stored {
-		// A policy may grant less, and a full subscription would drop messages.
+		// The policy may grant lower limits than requested. Shrink the window to fit, because a full subscription would drop
+		// messages.
 		granted := p.consumer.Limits()
 		room := min(granted.MaxMessages, granted.MaxBytes/messageBytes)
 		if room < backlogWindows {
@@ -91,13 +95,13 @@ func (p *pair) close(ctx context.Context) (err error) {
 	}
 	for _, c := range []*client.Client{p.sending, p.receiving} {
 		if c != nil {
-			_ = c.Close() // run has reported the failures of messages
+			_ = c.Close() // pair.run has already reported any failed messages
 		}
 	}
 	return err
 }
 
-// run publishes count messages, or until publishing ends, and waits for their delivery until ctx ends.
+// run publishes count messages, or fewer if the context publishing ends, and waits for their delivery until ctx ends.
 func (p *pair) run(ctx, publishing context.Context, count int) error {
 	ctx, finish := context.WithCancelCause(ctx)
 	publishing, stop := context.WithCancel(publishing)
@@ -117,7 +121,7 @@ func (p *pair) run(ctx, publishing context.Context, count int) error {
 	return err
 }
 
-// publish returns when each message that it has sent is confirmed, or it has called fail.
+// publish sends up to count messages, and returns when every message that was sent has an outcome. Each error is passed to fail.
 func (p *pair) publish(ctx, publishing context.Context, count int, fail func(error)) {
 	publisher := Publisher{Link: p.publisher, Ledger: p.ledger, Bodies: p.cfg.Bodies, Window: p.cfg.Window}
 	publisher.Settled = func(err error) {
@@ -128,7 +132,7 @@ func (p *pair) publish(ctx, publishing context.Context, count int, fail func(err
 	if p.cfg.Rate > 0 {
 		pace := schedule{start: time.Now()}
 		publisher.awaitTurn = func(i int) time.Time {
-			turn := i*p.cfg.Pairs + p.index // the pairs take turns, or they would send in bursts
+			turn := i*p.cfg.Pairs + p.index // Stagger the pairs, which would otherwise send in bursts.
 			return pace.await(publishing, time.Duration(turn)*time.Second/time.Duration(p.cfg.Rate))
 		}
 	}
@@ -138,19 +142,20 @@ func (p *pair) publish(ctx, publishing context.Context, count int, fail func(err
 			return err
 		}
 	}
-	_ = publisher.Run(ctx, publishing, count) // Settled has had the error
+	_ = publisher.Run(ctx, publishing, count) // Settled has already passed the error to fail
 }
 
 // schedule paces a publisher.
 type schedule struct{ start, woke time.Time }
 
-// await waits until offset after the start, and returns when the message was due. After a stall, that is in the past.
+// await waits until offset has elapsed since s.start, and returns the time at which the message was due. After a stall, that time
+// is in the past.
 func (s *schedule) await(ctx context.Context, offset time.Duration) time.Time {
 	if wait := offset - time.Since(s.start); wait > 0 {
 		tick.Sleep(ctx, wait)
 		s.woke = time.Now()
 	}
-	// A timer that fires late is not the cluster's latency.
+	// If the timer fired late, count from the wake-up, because that delay is not the cluster's latency.
 	return s.start.Add(max(offset, s.woke.Sub(s.start)))
 }
 

@@ -9,16 +9,16 @@ import (
 // Result is the measurement of one workload.
 type Result struct {
 	Workload   Workload `json:"workload"`
-	Size       int      `json:"size"` // of a body, in bytes
+	Size       int      `json:"size"` // size of a body, in bytes
 	Pairs      int      `json:"pairs"`
 	Window     int      `json:"window"` // lower than Config.Window if the bodies are large, or a policy caps the backlog
 	Sent       int      `json:"sent"`
 	Missing    int      `json:"missing"` // not delivered within Config.Timeout, or before an error ended the run
 	Duplicates int      `json:"duplicates"`
-	Seconds    float64  `json:"seconds"`           // until the last delivery or confirmation
-	Rate       float64  `json:"messagesPerSecond"` // of distinct deliveries
+	Seconds    float64  `json:"seconds"`           // from the start until the last delivery or confirmation
+	Rate       float64  `json:"messagesPerSecond"` // counts only distinct deliveries
 	Delivered  Latency  `json:"delivered"`         // from sending until the consumer has the message
-	Confirmed  Latency  `json:"confirmed"`         // from sending until it is accepted, or a request has its reply
+	Confirmed  Latency  `json:"confirmed"`         // from sending until the message is accepted, or the reply arrives
 }
 
 // Latency holds percentiles over all messages. With Config.Rate, a message counts as sent when it was due.
@@ -51,7 +51,7 @@ func summarize(cfg Config, start time.Time, ledgers []*Ledger) *Result {
 		confirmed = append(confirmed, l.confirmed...)
 	}
 	if cfg.Rate > 0 {
-		// The last message takes up its whole interval, like the others.
+		// Count a whole interval for the last message too, so that the measured rate does not exceed Config.Rate.
 		r.Seconds = max(r.Seconds, float64(r.Sent)/float64(cfg.Rate))
 	}
 	if r.Seconds > 0 {
@@ -79,7 +79,7 @@ func sortedPercentile(sorted []time.Duration, p int) time.Duration {
 	return sorted[(len(sorted)*p+99)/100-1]
 }
 
-// Short rounds a duration to about three digits.
+// Short rounds a duration to about three significant digits.
 func Short(d time.Duration) time.Duration {
 	switch {
 	case d > 100*time.Millisecond:

@@ -29,8 +29,8 @@ const (
 	suffixKey = ".key"
 )
 
-// InitCA creates a cluster's CA in dir: the public ca.crt and the signing key ca.key. It never overwrites an existing
-// CA, because that would invalidate every certificate that it has issued.
+// InitCA creates a cluster's CA in dir: the public ca.crt and the signing key ca.key. It never overwrites an existing CA, because
+// that would invalidate every certificate that the CA has issued.
 func InitCA(dir, cluster string, validity time.Duration) (Issued, error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return Issued{}, err
@@ -65,11 +65,12 @@ type Issued struct {
 	Expires time.Time `json:"expires"` // in UTC
 	Key     string    `json:"key"`
 	Serial  string    `json:"serial"` // see auth.Serial
-	// Replaces is the serial number of the certificate that Renew has overwritten. Copies of that one stay valid.
+	// Replaces is the serial number of the certificate that Renew has overwritten. Copies of the old certificate stay valid.
 	Replaces string `json:"replaces,omitempty"`
 }
 
-// Issue creates a certificate that is signed by the CA in dir, and writes it there. It expires no later than the CA.
+// Issue creates a certificate that is signed by the CA in dir, and writes the certificate and its key to dir. The certificate
+// expires no later than the CA.
 func Issue(dir string, r Request) (Issued, error) {
 	name := r.Node + r.User
 	switch {
@@ -118,8 +119,8 @@ func Issue(dir string, r Request) (Issued, error) {
 	return issued, err
 }
 
-// Renew replaces a certificate and its key with new ones that have the same names and usages, and are signed by the CA
-// in dir. Unless otherCA is set, that CA must have signed the old certificate too. The old one may have expired.
+// Renew replaces a certificate and its key. The new certificate has the same names and usages, and is signed by the CA in dir.
+// Unless otherCA is set, that CA must have signed the old certificate too. The old certificate may have expired.
 func Renew(dir string, p Pair, validity time.Duration, otherCA bool) (Issued, error) {
 	ca, err := loadCA(dir)
 	if err != nil {
@@ -149,7 +150,8 @@ func Renew(dir string, p Pair, validity time.Duration, otherCA bool) (Issued, er
 	return issued, err
 }
 
-// FindCA returns the directory of the CA for a certificate that Issue or `posthouse cluster init` has written, or "".
+// FindCA returns the CA's directory for a certificate that Issue or `posthouse cluster init` has written, or "" if no CA key is
+// found.
 func FindCA(certFile string) string {
 	dir := filepath.Dir(certFile)
 	for _, candidate := range []string{dir, filepath.Join(dir, "..", CAName)} {
@@ -160,7 +162,7 @@ func FindCA(certFile string) string {
 	return ""
 }
 
-// ReadCertificate returns the certificate with which a PEM file begins. It does not verify it.
+// ReadCertificate returns the certificate at the start of a PEM file, without verifying it.
 func ReadCertificate(file string) (*x509.Certificate, error) {
 	text, err := os.ReadFile(file)
 	if err != nil {
@@ -190,8 +192,8 @@ func loadCA(dir string) (*tls.Certificate, error) {
 	return &ca, err
 }
 
-// checkCase refuses a name that differs only in case from that of a certificate in dir. TLS compares DNS names without
-// case, and some file systems do the same with file names.
+// checkCase refuses a name that differs only in case from the name of a certificate in dir. DNS names are case-insensitive in
+// TLS, and so are file names on some file systems.
 func checkCase(dir, name string) error {
 	entries, err := os.ReadDir(dir)
 	for _, e := range entries {
@@ -207,13 +209,13 @@ func template(subject pkix.Name, validity time.Duration) (*x509.Certificate, err
 		return nil, fmt.Errorf("invalid validity period %v", validity)
 	}
 	now := time.Now()
-	// backdated for clock skew
+	// NotBefore is backdated to allow for clock skew.
 	return &x509.Certificate{Subject: subject, NotBefore: now.Add(-5 * time.Minute), NotAfter: now.Add(validity)}, nil
 }
 
-// write generates a key, signs the template with parent (or self-signs if parent is nil), and writes the key and then
-// the certificate. Unless overwrite is set, it writes neither if either exists, because an existing certificate's key
-// may be stored elsewhere.
+// write generates a key, signs the template with parent (or self-signs if parent is nil), and writes the key and then the
+// certificate. Unless overwrite is set, write fails without writing anything if either file exists, because an existing
+// certificate's key may be stored elsewhere.
 func write(p Pair, tmpl *x509.Certificate, parent *tls.Certificate, overwrite bool) (Issued, error) {
 	if parent != nil && tmpl.NotAfter.After(parent.Leaf.NotAfter) {
 		tmpl.NotAfter = parent.Leaf.NotAfter
@@ -261,7 +263,7 @@ func writePEM(name, kind string, der []byte, mode os.FileMode, overwrite bool) e
 		_, err = f.Write(content)
 		return errors.Join(err, f.Close())
 	}
-	tmp := name + ".tmp" // so that a reloading node never reads a partial file
+	tmp := name + ".tmp" // Write and rename, so that a reloading node never reads a partial file.
 	if err := os.WriteFile(tmp, content, mode); err != nil {
 		return err
 	}

@@ -17,32 +17,32 @@ import (
 	"github.com/posthouse/posthouse/router/common/auth"
 )
 
-// CRLFile holds the certificate revocation lists (CRLs; RFC 5280, section 5) most recently loaded from a file. A Group
-// reloads it apart from its Set, so that a bad CRL delays no renewal, and a bad certificate no revocation. It is safe
-// for concurrent use.
+// CRLFile holds the certificate revocation lists (CRLs; RFC 5280, section 5) most recently loaded from a file. A Group reloads
+// the CRLFile independently of the Set, so that an invalid CRL does not delay a certificate renewal, and an invalid certificate
+// does not delay a revocation. CRLFile is safe for concurrent use.
 type CRLFile struct {
 	name    string
-	trust   *Set // its CAs sign the CRLs
+	trust   *Set // holds the CAs that sign the CRLs
 	current atomic.Pointer[loadedCRLs]
-	refusal atomic.Pointer[error] // the result of the latest reload
+	refusal atomic.Pointer[error] // the error of the latest reload, if any
 }
 
 type loadedCRLs struct {
 	crls   []crl
-	cas    []*x509.Certificate // of the Set, as of the loading
-	digest [sha256.Size]byte   // of the file and the CAs, to detect changes
+	cas    []*x509.Certificate // the CAs of CRLFile.trust when the file was loaded
+	digest [sha256.Size]byte   // hash of the file and the CAs, to detect changes
 }
 
-// crl is what a node keeps of one CA's list.
+// crl is the part of one CA's revocation list that a node keeps in memory.
 type crl struct {
-	ca                     *x509.Certificate // its signer
+	ca                     *x509.Certificate // the CA that signed the list
 	number                 *big.Int          // nil if the CA does not number its lists
 	thisUpdate, nextUpdate time.Time         // nextUpdate is zero if the list does not expire
-	serials                map[string]bool   // in decimal
+	serials                map[string]bool   // the revoked serial numbers, in decimal
 }
 
-// LoadCRLFile reads a file in PEM or DER with at most one CRL for each CA of trust. Errors name the file. An expired
-// CRL is no error, because its revocations are still true; see Expired.
+// LoadCRLFile reads a file in PEM or DER with at most one CRL for each CA of trust. Errors name the file. An expired CRL is not
+// an error, because its revocations still apply; see Expired.
 func LoadCRLFile(name string, trust *Set) (*CRLFile, error) {
 	f := &CRLFile{name: name, trust: trust}
 	f.current.Store(&loadedCRLs{})
@@ -52,8 +52,8 @@ func LoadCRLFile(name string, trust *Set) (*CRLFile, error) {
 	return f, nil
 }
 
-// reload reads the file, and uses it if it has changed. After an error the previous CRLs stay in use. Calls must not
-// overlap.
+// reload reads the file, and replaces the CRLs if the file or the CAs have changed. After an error, the previous CRLs stay in
+// use. Calls must not overlap.
 func (f *CRLFile) reload() (changed bool, err error) {
 	defer func() { f.refusal.Store(&err) }()
 	content, err := readFile(f.name)
@@ -67,7 +67,7 @@ func (f *CRLFile) reload() (changed bool, err error) {
 		return false, nil
 	}
 	for _, der := range pemBlocks(caFile, "CERTIFICATE") {
-		// The Set's pool also skips what it cannot parse.
+		// Skip a certificate that cannot be parsed, as the Set's CertPool does.
 		if ca, err := x509.ParseCertificate(der); err == nil {
 			next.cas = append(next.cas, ca)
 		}
@@ -96,7 +96,7 @@ func (l *loadedCRLs) parse(content []byte) error {
 	der := content
 	if begun := bytes.Count(content, []byte("-----BEGIN ")); begun > 0 {
 		blocks := pemBlocks(content, "X509 CRL")
-		// Package pem skips a damaged block, which would drop its revocations silently.
+		// Package pem skips a damaged block, which would silently drop the block's revocations.
 		if len(blocks) != begun {
 			return errors.New("a PEM block is damaged, or is not an X509 CRL; copy the CA's CRL again")
 		}
@@ -118,7 +118,7 @@ func (l *loadedCRLs) parse(content []byte) error {
 	return nil
 }
 
-// add verifies a list, and keeps it. The error is the predicate of a sentence about the list.
+// add verifies a list, and appends it to l.crls. The text of an error continues the phrase "the CRL of <issuer>".
 func (l *loadedCRLs) add(list *x509.RevocationList) error {
 	signer := slices.IndexFunc(l.cas, func(ca *x509.Certificate) bool {
 		return bytes.Equal(ca.RawSubject, list.RawIssuer) && list.CheckSignatureFrom(ca) == nil
@@ -150,8 +150,8 @@ func isUnsupported(e pkix.Extension) bool {
 	if !e.Id.Equal(oidIssuingDistributionPoint) {
 		return e.Critical
 	}
-	// Many complete CRLs name their distribution point, or say that they cover only users. The later fields of 5.2.5 mean
-	// that the CRL omits some revoked users, or has those of another CA.
+	// Many complete CRLs name their distribution point, or say that they cover only users. Both are allowed. The later fields in
+	// section 5.2.5 mean that the CRL omits some revoked users, or lists the certificates of another CA.
 	const onlyContainsUserCerts = 1
 	var fields []asn1.RawValue
 	_, err := asn1.Unmarshal(e.Value, &fields)
@@ -168,17 +168,19 @@ func (l *loadedCRLs) of(ca *x509.Certificate) *crl {
 	return nil
 }
 
-// isSignedBy compares the name and the key, which stay the same when a CA's certificate is renewed.
+// isSignedBy reports whether ca has signed the list. It compares only the CA's name and key, which stay the same when the CA's
+// certificate is renewed.
 func (c *crl) isSignedBy(ca *x509.Certificate) bool {
 	return bytes.Equal(c.ca.RawSubject, ca.RawSubject) && bytes.Equal(c.ca.RawSubjectPublicKeyInfo, ca.RawSubjectPublicKeyInfo)
 }
 
-// checkReplaces returns an error if a stale or partial file would make revoked certificates valid again.
+// checkReplaces returns an error if l must not replace previous, because a stale or partial file would make revoked certificates
+// valid again.
 func (l *loadedCRLs) checkReplaces(previous *loadedCRLs) error {
 	for _, old := range previous.crls {
 		switch next := l.of(old.ca); {
 		case !slices.ContainsFunc(l.cas, old.isSignedBy):
-			// The CA has left the CA file, so its list may go too.
+			// The CA has been removed from the CA file, so its CRL may be removed too.
 		case next == nil:
 			return fmt.Errorf("the CRL of %q is missing; add it, or remove that CA from the CA file", old.ca.Subject)
 		case next.isOlderThan(&old):
@@ -190,14 +192,15 @@ func (l *loadedCRLs) checkReplaces(previous *loadedCRLs) error {
 }
 
 func (c *crl) isOlderThan(other *crl) bool {
-	// The numbers go first: they do not depend on the CA's clock, and tell two lists of the same second apart.
+	// Prefer the CRL numbers, because they do not depend on the CA's clock, and also order two lists that were issued in the same
+	// second.
 	if c.number != nil && other.number != nil && c.number.Cmp(other.number) != 0 {
 		return c.number.Cmp(other.number) < 0
 	}
 	return c.thisUpdate.Before(other.thisUpdate)
 }
 
-// Check returns an error if a CRL lists a client's certificate, or any CA above it. chains are from
+// Check returns an error if a CRL lists a client's certificate, or any CA above that certificate. chains is the client's
 // tls.ConnectionState.VerifiedChains.
 func (f *CRLFile) Check(chains [][]*x509.Certificate) error {
 	l := f.current.Load()
@@ -209,7 +212,8 @@ func (f *CRLFile) Check(chains [][]*x509.Certificate) error {
 				return fmt.Errorf("the certificate %s of %q has been revoked by its CA", auth.Serial(c), c.Subject)
 			}
 		}
-		// A chain may end at an intermediate CA in the CA file. The CAs above that one can be revoked too.
+		// A chain may end at an intermediate CA in the CA file. Extend the path, because the CAs above the intermediate CA can be
+		// revoked too.
 		for _, ca := range l.cas {
 			if bytes.Equal(ca.RawSubject, c.RawIssuer) && !slices.ContainsFunc(path, ca.Equal) {
 				path = append(path, ca)
@@ -219,10 +223,10 @@ func (f *CRLFile) Check(chains [][]*x509.Certificate) error {
 	return nil
 }
 
-// Refusal returns why the file is not in use, or nil if it is.
+// Refusal returns the error that made the latest reload refuse the file, or nil if the file is in use.
 func (f *CRLFile) Refusal() error { return *f.refusal.Load() }
 
-// Expired describes each CRL in use whose successor was due before now.
+// Expired describes each CRL in use whose next update was due before now.
 func (f *CRLFile) Expired(now time.Time) (descriptions []string) {
 	for _, c := range f.current.Load().crls {
 		if !c.nextUpdate.IsZero() && now.After(c.nextUpdate) {

@@ -22,26 +22,26 @@ type Files struct{ Cert, Key, CA string }
 // (SNI).
 type Pair struct{ Cert, Key string }
 
-// Set holds the certificates most recently loaded from Files. New connections use the latest ones; existing connections
-// are not affected. It is safe for concurrent use.
+// Set holds the certificates most recently loaded from Files. New connections use the latest certificates; existing connections
+// are not affected. A Set is safe for concurrent use.
 type Set struct {
 	pairs   []Pair // the main certificate first
 	ca      string
 	node    string // set by LoadNode
 	current atomic.Pointer[loaded]
 
-	reloading sync.Mutex // keeps a slow reload from replacing the result of a later one
+	reloading sync.Mutex // keeps a slow reload from overwriting the result of a later reload
 }
 
 type loaded struct {
 	certs    []tls.Certificate // in the order of Set.pairs
 	ca       *x509.CertPool    // nil if Files.CA is empty
-	nodeErr  error             // why other nodes would refuse the certificate, as of its loading
-	contents []string          // of the files, to detect changes; modification times are too coarse for that
+	nodeErr  error             // why other nodes would refuse the certificate, as of load time
+	contents []string          // contents holds the text of the files, to detect changes. Modification times are too coarse for that.
 }
 
-// Load reads the files. Errors name the file. A Server presents one of the extra certificates if the requested server
-// name matches it and not the main certificate.
+// Load reads the files. Errors name the file. A Server presents an extra certificate if the requested server name matches that
+// certificate and does not match the main certificate.
 func Load(files Files, extra ...Pair) (*Set, error) {
 	s := &Set{pairs: append([]Pair{{files.Cert, files.Key}}, extra...), ca: files.CA}
 	if _, err := s.Reload(); err != nil {
@@ -59,7 +59,7 @@ func LoadNode(files Files, node string) (*Set, error) {
 	return s, nil
 }
 
-// Reload reads the files and, if their contents have changed, uses them for new connections. After an error the
+// Reload reads the files and, if their contents have changed, uses the new certificates for new connections. After an error, the
 // previous certificates stay in use.
 func (s *Set) Reload() (changed bool, err error) {
 	s.reloading.Lock()
@@ -155,13 +155,13 @@ func parsePair(p Pair, cert, key string) (tls.Certificate, error) {
 	return c, nil
 }
 
-// NodeError returns why other nodes are likely to refuse the certificate in use, or nil. LoadNode accepts such a
-// certificate, because the other nodes may trust a CA that this node does not. Reload never replaces a good
-// certificate with one.
+// NodeError returns why other nodes are likely to refuse the certificate in use, or nil. LoadNode accepts such a certificate,
+// because the other nodes may trust a CA that this node does not. Reload never replaces a good certificate with such a
+// certificate.
 func (s *Set) NodeError() error { return s.current.Load().nodeErr }
 
-// verifyNode checks the certificate as another node with the same CA file would: it must be valid for the node's name,
-// both as a server and as a client.
+// verifyNode checks the main certificate as another node with the same CA file would. The certificate must be valid for the
+// node's name, both as a server and as a client.
 func (l *loaded) verifyNode(node string) error {
 	if leaf := l.certs[0].Leaf; !matchesNode(leaf, node) {
 		return fmt.Errorf("its names are %q", strings.Join(leaf.DNSNames, ", "))
@@ -171,7 +171,7 @@ func (l *loaded) verifyNode(node string) error {
 		opts.KeyUsages = []x509.ExtKeyUsage{usage}
 		_, err := l.certs[0].Leaf.Verify(opts)
 		if invalid, ok := errors.AsType[x509.CertificateInvalidError](err); ok && invalid.Reason == x509.Expired {
-			// The original text has the current time, so a Group would log it at every poll.
+			// The text of err includes the current time, so a Group would log it as a new error at every poll.
 			return fmt.Errorf("%q is valid only from %s to %s", invalid.Cert.Subject,
 				invalid.Cert.NotBefore.Format(time.RFC3339), invalid.Cert.NotAfter.Format(time.RFC3339))
 		} else if err != nil {
@@ -205,8 +205,8 @@ func (s *Set) clientServer(clientAuth tls.ClientAuthType) *tls.Config {
 	})
 }
 
-// server returns a configuration that calls build for each connection, so that it uses the latest certificates.
-// crypto/tls picks the first certificate that matches the requested name, or else the first.
+// server returns a configuration that calls build for each connection, so that the connection uses the latest certificates.
+// crypto/tls picks the first certificate that matches the requested name, or else the main certificate.
 func (s *Set) server(build func(*loaded) *tls.Config) *tls.Config {
 	return &tls.Config{MinVersion: tls.VersionTLS12, GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) {
 		l := s.current.Load()
@@ -217,9 +217,9 @@ func (s *Set) server(build func(*loaded) *tls.Config) *tls.Config {
 	}}
 }
 
-// NodeServer returns a configuration for the ports between nodes. The peer must present the certificate of one of the
-// nodes whose names the function returns at that time. A name that ends with * matches by prefix. The certificate must
-// be valid for servers as well as for clients, because a user's certificate can have a DNS name too.
+// NodeServer returns a configuration for the ports between nodes. names is called at each handshake, and the peer must present a
+// certificate for one of the returned node names. A name that ends with * matches by prefix. The certificate must be valid for
+// servers as well as for clients, because a user's certificate can have a DNS name too.
 func (s *Set) NodeServer(names func() []string) *tls.Config {
 	return s.server(func(l *loaded) *tls.Config {
 		return &tls.Config{ClientCAs: l.ca, ClientAuth: tls.RequireAndVerifyClientCert,
@@ -283,8 +283,8 @@ func (s *Set) NodeClient(node string) *tls.Config {
 		}}
 }
 
-// IsNode reports whether a client's certificate could join the cluster as a node: it has a DNS name, and a CA of the set has
-// signed it for use by a server. chains is the client's tls.ConnectionState.VerifiedChains.
+// IsNode reports whether a client could join the cluster as a node with its certificate. That requires a certificate that has a
+// DNS name, and that a CA of the Set has signed for use by a server. chains is the client's tls.ConnectionState.VerifiedChains.
 func (s *Set) IsNode(chains [][]*x509.Certificate) bool {
 	return len(chains[0][0].DNSNames) > 0 && s.current.Load().verifyServerUsage(chains) == nil
 }

@@ -21,10 +21,10 @@ type Group struct {
 	crlsChanged func()
 
 	mu              sync.Mutex
-	previous, found map[string]bool // keys of the log records that applied at the previous poll, and at this one
+	previous, found map[string]bool // keys of the log records that applied at the previous poll, and at the current poll
 }
 
-// NewGroup returns the Group of the sets that are not nil, and logs their certificates. node is from LoadNode.
+// NewGroup returns a Group of the given Sets, ignoring nil Sets, and logs their certificates. node is the Set from LoadNode.
 func NewGroup(log *slog.Logger, node *Set, others ...*Set) *Group {
 	g := &Group{log: log, found: map[string]bool{}}
 	for _, s := range append([]*Set{node}, others...) {
@@ -36,8 +36,8 @@ func NewGroup(log *slog.Logger, node *Set, others ...*Set) *Group {
 	return g
 }
 
-// AddCRLs makes the Group reload f too, and call changed after it has loaded other CRLs. It must precede Watch and
-// Reload.
+// AddCRLs makes the Group reload f too, and call changed whenever a reload has changed the CRLs. AddCRLs must be called before
+// Watch and Reload.
 func (g *Group) AddCRLs(f *CRLFile, changed func()) {
 	g.crls = f
 	g.crlsChanged = changed
@@ -57,7 +57,7 @@ func (g *Group) Watch(ctx context.Context, interval time.Duration) {
 	}
 }
 
-// Reload reloads the files now. Unlike Watch, it logs the result even if that has not changed.
+// Reload reloads the files immediately. Unlike Watch, Reload logs the result even if the result has not changed.
 func (g *Group) Reload() { g.poll(time.Now(), true) }
 
 func (g *Group) poll(now time.Time, requested bool) {
@@ -73,7 +73,9 @@ func (g *Group) poll(now time.Time, requested bool) {
 		}
 		g.logOnce(slog.LevelError, message, err.Error(), "error", err)
 	}
-	var refused string // the node's certificate file, if it cannot be loaded; clients would most likely refuse it too
+	// refused is the node's certificate file, if that file cannot be loaded. Other Sets skip the file, because clients would most
+	// likely refuse the certificate too.
+	var refused string
 	for _, s := range g.sets {
 		if s.pairs[0].Cert == refused {
 			continue
@@ -88,7 +90,7 @@ func (g *Group) poll(now time.Time, requested bool) {
 		}
 		logFailure("cannot reload certificates; the previous ones stay in use", err)
 	}
-	// The CRLs follow the Sets, so that a new CA and its CRL take effect in the same poll.
+	// Reload the CRLs after the Sets, so that a new CA and its CRL take effect in the same poll.
 	if c, err := g.reloadCRLs(now); err != nil {
 		logFailure("cannot reload the CRL file; the previous CRLs stay in use", err)
 	} else if c {
@@ -116,7 +118,7 @@ func (g *Group) reloadCRLs(now time.Time) (changed bool, err error) {
 	return changed, err
 }
 
-// logOnce logs a record unless this poll or the previous one has had the same message and key.
+// logOnce logs a record, unless the same message and key have already occurred in this poll or in the previous poll.
 func (g *Group) logOnce(level slog.Level, message, key string, args ...any) {
 	key = message + key
 	if !g.previous[key] && !g.found[key] {

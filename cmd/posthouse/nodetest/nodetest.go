@@ -20,12 +20,12 @@ type Process struct {
 	ConfigFile  string
 	Environment []string // as from os.Environ
 	Logger      *slog.Logger
-	// Fatal is called where the process would exit at once. If it returns, the caller blocks forever.
+	// Fatal is called when a real process would exit immediately. If Fatal returns, the calling goroutine blocks forever.
 	Fatal func(msg string, err error)
 }
 
-// Serve runs the node until ctx is done or the node stops by itself, and closes it. Canceling hurry ends the gradual part of
-// the shutdown.
+// Serve runs the node until ctx is done or the node stops by itself, and then closes the node. Canceling skipDrain makes the
+// shutdown disconnect all clients at once instead of gradually.
 func (p Process) Serve(ctx, skipDrain context.Context) error {
 	cfg, err := config.Load(p.ConfigFile, p.Environment, nil)
 	if err != nil {

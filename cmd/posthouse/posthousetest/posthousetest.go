@@ -3,8 +3,8 @@
 //	node := posthousetest.Start(t, nil)
 //	err := node.Client.Publish(t.Context(), "orders", client.Message{Body: []byte("order 4711")})
 //
-// Each node has its own loopback ports and temporary directory, so tests can run in parallel. It needs no login, ignores
-// the POSTHOUSE_* variables, and leaves the process's logger, signals and garbage collector alone. The package imports
+// Each node has its own loopback ports and temporary directory, so tests can run in parallel. The node requires no login, ignores
+// the POSTHOUSE_* variables, and does not change the process's logger, signal handlers or garbage collector. The package imports
 // net/http/pprof, which adds /debug/pprof/ to http.DefaultServeMux.
 //
 // To test a handler without a node, use [client.RunHandler].
@@ -28,7 +28,7 @@ import (
 
 // Options configures a node. All fields are optional.
 type Options struct {
-	// Policy is the text of a manifest that has only the policy, as `posthouse export --policy` prints it.
+	// Policy is the text of a manifest that contains only the policy, as printed by `posthouse export --policy`.
 	Policy string
 	// Logger receives the node's log. By default the log is discarded.
 	Logger *slog.Logger
@@ -38,14 +38,14 @@ type Options struct {
 type Node struct {
 	// URL is the address for any AMQP 1.0 client, such as "amqp://127.0.0.1:49152".
 	URL string
-	// Client is connected to the node, and is closed with it.
+	// Client is connected to the node, and is closed when the node stops.
 	Client *client.Client
 	// Admin calls the node's admin API, for example to create a subscription or to read its backlog.
 	Admin *admin.Client
 }
 
-// Start returns an empty node that is ready for clients, or fails the test. options may be nil.
-// When the test and its subtests have ended, the node stops and its data is removed. If its disk fails, the node panics.
+// Start returns an empty node that is ready for clients, or fails the test. options may be nil. When the test and its subtests
+// have ended, the node stops and the data directory is removed. If the disk fails, the node panics.
 func Start(t testing.TB, options *Options) *Node {
 	t.Helper()
 	if options == nil {
@@ -87,7 +87,7 @@ func start(t testing.TB, options *Options) (*Node, error) {
 	return n, nil
 }
 
-// open opens a node with the default settings, except for those that do not suit a test.
+// open opens a node with the default settings, and overrides only the settings that do not suit a test.
 func open(ctx context.Context, dir string, log *slog.Logger) (*node.Node, error) {
 	cfg, err := config.Load("", nil, nil)
 	if err != nil {
@@ -96,7 +96,8 @@ func open(ctx context.Context, dir string, log *slog.Logger) (*node.Node, error)
 	cfg.Data = dir
 	cfg.AMQP.Listen = "127.0.0.1:0"
 	cfg.Admin.Listen = "127.0.0.1:0"
-	// Most of a start is the wait for the first election. TimeScale would also shorten the leases, which a busy machine would miss.
+	// Most of the startup time is the wait for the first election, so shorten only that timeout. TimeScale would also shorten the
+	// leases, which a busy machine would then fail to renew in time.
 	cfg.ElectionTimeout = 100 * time.Millisecond
 	// Many nodes may share a small temporary volume.
 	cfg.Disk.Reserve = 1 << 20
@@ -105,13 +106,13 @@ func open(ctx context.Context, dir string, log *slog.Logger) (*node.Node, error)
 	if log == nil {
 		log = slog.New(slog.DiscardHandler)
 	}
-	// The node's own goroutines call this, so it cannot use t.Fatal.
+	// The node's own goroutines call fatal, so fatal cannot use t.Fatal.
 	fatal := func(msg string, err error) { panic(fmt.Sprintf("posthousetest: %s: %v", msg, node.WithRemedy(err))) }
 	return node.Open(ctx, cfg, "posthousetest", log, fatal)
 }
 
 func runUntilCleanup(t testing.TB, server *node.Node) {
-	// t.Context would end before the test's own cleanups, which may still need the node.
+	// Do not use t.Context, which is canceled before the test's own cleanups run. Those cleanups may still need the node.
 	ctx, stop := context.WithCancel(context.Background())
 	stopped := make(chan error, 1)
 	go func() { stopped <- server.Run(ctx) }()

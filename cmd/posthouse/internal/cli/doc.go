@@ -1,11 +1,11 @@
-// Package cli assembles the root command of posthouse. Its commands talk to nodes as any client does, over AMQP and the
-// admin API. The commands that start nodes, serve and demo, are defined elsewhere and passed to [New].
+// Package cli assembles the root command of posthouse. The subcommands talk to nodes as any client does, over AMQP and the admin
+// API. The commands that start nodes, serve and demo, are defined elsewhere and passed to [New].
 //
 // # Packages
 //
-// Each of these directories is a family of commands, which exports only the function Commands:
+// Each of these directories holds a family of commands, and exports only the function Commands:
 //
-//	access        whoami, user, role, token, router, cert
+//	access        whoami, user, role, token, issuer, router, cert
 //	backup        backup
 //	broker        broker
 //	cluster       cluster, support-bundle
@@ -13,9 +13,10 @@
 //	contexts      context
 //	messaging     pub, sub, bench
 //	monitor       address, connection, link, network, top
-//	subscription  subscription, queue, dlq
+//	subscription  subscription, queue, dlq, find
 //
-// No family imports another. They share these packages, each of which may import only those after it:
+// No family imports another family. The families share these packages, each of which may import only the packages listed below
+// it:
 //
 //	offline   working on a stopped node's data or on a backup file
 //	command   the global and the shared flags, Env, the help, confirmation, and running the root
@@ -27,7 +28,8 @@
 //
 // # Adding a family
 //
-// Create a package here, add its Commands to families and their names to tasks in root.go, and run `make docs`:
+// Create a package here. In root.go, add the package's Commands function to families, and the command names to tasks. Then run
+// `make docs`. For example:
 //
 //	func Commands(env *command.Env) []*cobra.Command {
 //		return env.UseAdminAPI(&cobra.Command{
@@ -40,6 +42,6 @@
 //		})
 //	}
 //
-// The command then has contexts, logins, failover, --timeout and --output json. If it destroys something, give it a
-// command.Confirmation. Its tests run command lines against a fake admin API; see package clitest.
+// The command then supports contexts, logins, failover, --timeout and --output json. A destructive command also needs a
+// command.Confirmation. A family's tests run command lines against a fake admin API; see package clitest.
 package cli

@@ -31,7 +31,7 @@ var families = []command.Family{
 	versionCommands,
 }
 
-// tasks groups the root's subcommands in the help, the everyday ones first. The help lists any other command last.
+// tasks groups the root's subcommands in the help, with the everyday commands first. The help lists any other command last.
 var tasks = []struct {
 	name     string
 	commands []string

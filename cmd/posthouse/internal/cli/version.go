@@ -11,7 +11,8 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 )
 
-// Version is the binary's version. A release sets it at link time (-X). Otherwise it is what the go command has recorded.
+// Version is the binary's version. A release build sets Version at link time (-X). Other builds use the module version that the
+// go command has recorded.
 var Version string
 
 func init() {

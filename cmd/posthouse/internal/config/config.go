@@ -22,8 +22,8 @@ import (
 // MinMemory is the lowest valid value of Config.Memory.
 const MinMemory = 192 << 20
 
-// minScrubRate is the lowest valid value of Disk.ScrubRate. Far below it, a comparison pauses for so long between two
-// reads that the store takes it for abandoned.
+// minScrubRate is the lowest valid value of Disk.ScrubRate. At a much lower rate, a comparison of replicas would pause for so
+// long between two reads that the store would consider the comparison abandoned.
 const minScrubRate = 1 << 20
 
 // MaxDrain is the highest valid value of AMQP.Drain.
@@ -35,11 +35,11 @@ const (
 	MaxShards     = 64
 )
 
-// Config is the configuration of one node. Sizes are in bytes. The table in settings.go documents each field.
-// Support bundles contain it as JSON, so a field that holds a secret must not be exported.
+// Config is the configuration of one node. Sizes are in bytes. The table in settings.go documents each field. Support bundles
+// contain the Config as JSON, so a field that holds a secret must not be exported.
 type Config struct {
 	Node     string
-	Zone     string // empty if the node has none
+	Zone     string // empty if the node has no zone
 	Data     string
 	Waypoint bool // false for a node that runs only a router
 
@@ -59,22 +59,22 @@ type Config struct {
 	Disk          Disk
 	Log           Log
 
-	// These report whether the operator set Memory, AMQP.MaxConnections and AMQP.MaxNodeLinks. The node adapts the
-	// defaults to the machine.
+	// These fields report whether the operator set Memory, AMQP.MaxConnections and AMQP.MaxNodeLinks. If not, the node adapts the
+	// default to the machine.
 	MemorySet, MaxConnectionsSet, MaxNodeLinksSet bool
-	// OpenFiles is the process's limit on open files, or zero for none. It is not a setting.
+	// OpenFiles is the process's limit on open files, or zero if there is no limit. It is not a setting.
 	OpenFiles int
 
 	ShutdownTimeout time.Duration
 
 	// TimeScale divides the timeouts that detect failed nodes. It is set only by TimeScaleEnv; zero means 1.
 	TimeScale int
-	// ElectionTimeout overrides raft.Config.HeartbeatTimeout, unless it is zero. It is not a setting.
+	// ElectionTimeout, if not zero, overrides raft.Config.HeartbeatTimeout. It is not a setting.
 	ElectionTimeout time.Duration
 }
 
-// TimeScaleEnv is the environment variable with which tests set Config.TimeScale. It is not a supported setting, so it has
-// no flag and no key in the file, and the help does not list it.
+// TimeScaleEnv is the environment variable with which tests set Config.TimeScale. The variable is not a supported setting, so it
+// has no flag, no key in the file and no entry in the help.
 const TimeScaleEnv = "POSTHOUSE_TEST_TIME_SCALE"
 
 // AMQP configures the listeners for clients and the limits on clients.
@@ -103,8 +103,8 @@ type TLS struct{ Cert, Key, CA string }
 // Enabled reports whether TLS is configured.
 func (t TLS) Enabled() bool { return t.Cert != "" }
 
-// ClientTLS configures TLS for clients. Listen accepts connections that start with a TLS handshake (amqps); AMQP.Listen
-// accepts those that start with the AMQP TLS header. Clients are asked for a certificate only if CA is set. SNI holds
+// ClientTLS configures TLS for clients. Listen accepts connections that start with a TLS handshake (amqps), whereas AMQP.Listen
+// accepts connections that start with the AMQP TLS header. Clients are asked for a certificate only if CA is set. SNI holds
 // additional certificates, which are selected by the server name that a client requests.
 type ClientTLS struct {
 	TLS
@@ -127,11 +127,11 @@ func (t ClientTLS) RequiresCertificate() bool {
 	return t.require == requireCertificate || t.require == requireBoth
 }
 
-// RequiresPassword reports whether every AMQP client must send a password besides that certificate.
+// RequiresPassword reports whether every AMQP client must send a password in addition to a certificate.
 func (t ClientTLS) RequiresPassword() bool { return t.require == requireBoth }
 
-// WebSocket configures AMQP over WebSocket. The admin listener always serves it; Listen is an optional dedicated
-// listener, which uses TLS if clients have TLS.
+// WebSocket configures AMQP over WebSocket, which the admin listener always serves. Listen is an optional dedicated listener,
+// which uses TLS if AMQP.TLS is enabled.
 type WebSocket struct {
 	Listen  string
 	Origins websocket.Origins
@@ -143,13 +143,13 @@ type Admin struct {
 	Hosts  []string // additional DNS names under which the API answers
 
 	TrustedProxies []netip.Prefix // peers that must send a PROXY header
-	TLS            TLS            // without a CA
+	TLS            TLS            // CA is not used
 }
 
 // Metrics configures the optional listener that serves metrics and health checks without a login.
 type Metrics struct {
 	Listen      string
-	MaxBacklogs int // of each shard, that have series of their own
+	MaxBacklogs int // the most backlogs per shard that get their own time series
 }
 
 // Cluster describes the nodes that replicate messages. If Nodes is empty, this node is a single-node cluster.
@@ -160,7 +160,8 @@ type Cluster struct {
 	Nodes  []Node
 	// Replicas is the number of members that store each shard of a new cluster. Zero means all.
 	Replicas int
-	// Members are the names of the members, on a node that is not one. A final * matches any suffix.
+	// Members lists the names of the cluster's members. It is set only on a node that is not a member. A final * matches any
+	// suffix.
 	Members []string
 	TLS     TLS // mutual TLS between nodes
 }
@@ -201,8 +202,8 @@ type Subscriptions struct {
 	Undelete         time.Duration
 }
 
-// Disk holds the free-space thresholds and the scrub schedule. Sizes that the operator did not set are zero, and
-// storage fits them to the volume.
+// Disk holds the free-space thresholds and the scrub schedule. A size that the operator did not set is zero, and package storage
+// then chooses a value that fits the volume.
 type Disk struct {
 	Reserve int64 // ballast, released so that acknowledgments and deletions work on a full disk
 	Warn    int64 // free bytes below which publishers and the log get a warning
@@ -213,10 +214,10 @@ type Disk struct {
 	ScrubRate int64         // bytes per second
 }
 
-// Log configures the log, which goes to standard error. So do the audit records, unless AuditFile is set.
+// Log configures the log, which goes to standard error. The audit records go there too, unless AuditFile is set.
 type Log struct{ Level, Format, AuditFile string }
 
-// Self returns this node's entry in Cluster.Nodes, if it has one.
+// Self returns this node's entry in Cluster.Nodes, or false if the node is not listed.
 func (c *Config) Self() (Node, bool) {
 	for _, n := range c.Cluster.Nodes {
 		if n.Name == c.Node {
@@ -229,7 +230,7 @@ func (c *Config) Self() (Node, bool) {
 // InitialPolicy returns the policy that a new cluster starts with.
 func (c *Config) InitialPolicy() model.Policy { return policyOf(c.Policies) }
 
-// policyOf returns the policy with the given rules, of which one without a pattern is the default.
+// policyOf returns the policy with the given rules. A rule without a pattern becomes the default.
 func policyOf(rules []model.Rule) (p model.Policy) {
 	for _, rule := range rules {
 		if rule.Pattern == "" {
@@ -241,8 +242,8 @@ func policyOf(rules []model.Rule) (p model.Policy) {
 	return p
 }
 
-// validationError is an error found after all sources have been read. keys lists the settings involved, starting with
-// the one to name in the message. If that one is a list, item is the index of the offending record.
+// validationError is an error found after all sources have been read. keys lists the settings involved, and the message names
+// keys[0]. If keys[0] is a list, item is the index of the offending record.
 type validationError struct {
 	keys keys
 	item int
@@ -401,7 +402,8 @@ func (cl *Cluster) OnOneMachine() bool {
 	return !slices.ContainsFunc(cl.Nodes, func(n Node) bool { return !IsLoopback(n.Router) })
 }
 
-// BindAddress returns the address to listen on for one of this node's addresses in Nodes.
+// BindAddress returns the address to listen on for address, which is this node's Raft or router address in Nodes. If Bind is set,
+// it replaces the host.
 func (cl *Cluster) BindAddress(address string) string {
 	_, port, err := net.SplitHostPort(address)
 	if cl.Bind == "" || err != nil {
@@ -460,8 +462,8 @@ func Load(path string, environ []string, flags *pflag.FlagSet) (*Config, error) 
 	return c, nil
 }
 
-// resolvePaths makes the paths that a configuration file has set relative to its directory, so that the directory can be
-// copied as a whole.
+// resolvePaths resolves the relative paths in a configuration file against dir, the file's directory, so that the directory can
+// be copied as a whole. hasData reports whether the file has set Data.
 func (c *Config) resolvePaths(dir string, hasData bool) {
 	paths := []*string{&c.Auth.AdminPasswordFile, &c.Auth.ServiceAccountDir, &c.Log.AuditFile, &c.AMQP.TLS.CRL}
 	for _, t := range []*TLS{&c.AMQP.TLS.TLS, &c.Admin.TLS, &c.Cluster.TLS} {
@@ -480,7 +482,7 @@ func (c *Config) resolvePaths(dir string, hasData bool) {
 	}
 }
 
-// readTimeScale sets c.TimeScale from TimeScaleEnv, if environ has it.
+// readTimeScale sets c.TimeScale if environ contains TimeScaleEnv.
 func (c *Config) readTimeScale(environ []string) (err error) {
 	for _, e := range environ {
 		if text, ok := strings.CutPrefix(e, TimeScaleEnv+"="); ok {

@@ -7,7 +7,7 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// AddFlags declares a flag for each setting. The flags hold text, which Load parses like that of any other source.
+// AddFlags declares a flag for each setting. The flags hold unparsed text, so that Load parses all sources in the same way.
 func AddFlags(set *pflag.FlagSet) {
 	for _, s := range Settings() {
 		if s.Fields != nil {

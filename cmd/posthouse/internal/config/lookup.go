@@ -8,8 +8,8 @@ import (
 	"github.com/goccy/go-yaml"
 )
 
-// Lookup returns the text of one single-valued setting: from the environment, else from the file (unless path is
-// empty), else its default. Unlike Load it validates nothing, and it opens the file only if the environment lacks the
+// Lookup returns the text of a single-valued setting. The text comes from the environment, else from the file (unless path is
+// empty), else from the default. Unlike Load, Lookup validates nothing, and opens the file only if the environment lacks the
 // setting.
 func Lookup(path string, environ []string, key string) (string, error) {
 	setting := Setting{Key: key}
@@ -25,7 +25,7 @@ func Lookup(path string, environ []string, key string) (string, error) {
 		}
 		var document map[string]any
 		if err := yaml.Unmarshal(text, &document); err != nil {
-			// The error's default form quotes the file.
+			// Use FormatError, because the error's default text quotes lines of the file.
 			return "", fmt.Errorf("%s: %s", path, yaml.FormatError(err, false, false))
 		}
 		if text, ok := findKey(document, key); ok {
@@ -38,7 +38,7 @@ func Lookup(path string, environ []string, key string) (string, error) {
 	return "", nil
 }
 
-// findKey returns the value of a dotted key, whether the file nests its parts or writes them with dots.
+// findKey returns the value of a dotted key such as amqp.listen, whether the file uses nested sections or dotted names.
 func findKey(section map[string]any, key string) (string, bool) {
 	for name, value := range section {
 		if name == key {

@@ -86,7 +86,8 @@ func (c *Config) addConnector(r map[string]string) error {
 	return nil
 }
 
-// setCost parses the record's cost, if it has one. Roles other than inter-router get roleError.
+// setCost parses the record's optional cost into *to. If the record has a cost but role is not RoleInterRouter, setCost fails
+// with the text roleError.
 func setCost(to *int, r map[string]string, role Role, roleError string) error {
 	text, ok := r["cost"]
 	if !ok {

@@ -9,8 +9,8 @@ import (
 	"github.com/posthouse/posthouse/router/common/auth"
 )
 
-// AdminPasswordEnv is the environment variable with the first administrator's password. It has no flag, which would
-// show in the process list, and no key in the file.
+// AdminPasswordEnv is the environment variable with the first administrator's password. The password has no key in the file, and
+// no flag, because a flag would show in the process list.
 const AdminPasswordEnv = "POSTHOUSE_AUTH_ADMIN_PASSWORD"
 
 // Auth configures logins. Users and roles are cluster state, and not part of a node's configuration.
@@ -57,8 +57,8 @@ func (a *Auth) AdminVerifier() (v *auth.Verifier, err error) {
 	return v, nil
 }
 
-// TrustedRouters returns auth.Config.Members, which is nil without cluster.tls. A member takes the other names from the
-// cluster's member list.
+// TrustedRouters returns the value for auth.Config.Members, which is nil without cluster.tls. On a member, the result has only
+// the node's own name, because the other names come from the cluster's member list.
 func (c *Config) TrustedRouters() []string {
 	switch {
 	case !c.Cluster.TLS.Enabled():
@@ -73,11 +73,12 @@ func (c *Config) TrustedRouters() []string {
 type exposure struct {
 	key, address string
 	tls          bool
-	remedy       string // how to get TLS
-	clients      bool   // it serves clients or operators, and not other nodes
+	remedy       string // tells the operator how to enable TLS
+	clients      bool   // true if the peers are clients or operators, not other nodes
 }
 
-// exposures lists the node's connections to other machines. The metrics listener is read-only, and not among them.
+// exposures lists the listeners and connectors that reach beyond loopback. The metrics listener is omitted, because it is
+// read-only.
 func (c *Config) exposures() []exposure {
 	const plain = "keep it on 127.0.0.1, and serve clients on amqp.tls.listen with amqp.tls.cert and amqp.tls.key"
 	all := []exposure{
@@ -109,8 +110,8 @@ func (c *Config) exposures() []exposure {
 	return slices.DeleteFunc(all, func(e exposure) bool { return e.address == "" || IsLoopback(e.address) })
 }
 
-// Unprotected returns the settings that reach beyond loopback without TLS or without a login. There are none unless
-// Insecure is set.
+// Unprotected returns the keys of the settings that reach beyond loopback without TLS or without a login. The result is empty
+// unless Insecure is set.
 func (c *Config) Unprotected() (settings []string) {
 	for _, e := range c.exposures() {
 		if (!e.tls || (e.clients && !c.Auth.Required)) && !slices.Contains(settings, e.key) {

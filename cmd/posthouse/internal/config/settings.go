@@ -7,7 +7,7 @@ import (
 	"github.com/posthouse/posthouse/router/websocket"
 )
 
-// newTable declares every setting of a node and binds it to c. The order is that of the help.
+// newTable declares every setting of a node, and binds each setting to a field of c. The help lists the settings in this order.
 func newTable(c *Config) *table {
 	t := &table{byKey: map[string]*setting{}}
 	t.nodeSettings(c)

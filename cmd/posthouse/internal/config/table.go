@@ -13,7 +13,7 @@ type Setting struct {
 	Key     string
 	Group   string   // heading in the help
 	Type    string   // placeholder for the value, such as SIZE
-	Default string   // in the syntax of the value
+	Default string   // as an operator would write the value
 	Usage   string   // one short line
 	Detail  string   // further sentences, for the reference
 	Fields  []string // the fields of a record, if the setting is a list
@@ -32,14 +32,14 @@ func Settings() (list []Setting) {
 	return list
 }
 
-// setting binds a key to its destination. It is either a single value or a list of records.
+// setting binds a key to a field of Config. A setting is either a single value or a list of records.
 type setting struct {
 	Setting
 	source string // where the value came from, for errors; empty for the default
 
 	set func(text string) error // for a single value
 
-	// For a list.
+	// The remaining fields are for a list.
 	reset       func()
 	add         func(record map[string]string) error
 	itemSources []string // the position of each record, if the list came from a file
@@ -51,7 +51,7 @@ func (s *setting) detail(sentences ...string) { s.Detail = strings.Join(sentence
 type table struct {
 	settings []*setting
 	byKey    map[string]*setting
-	group    string // of the settings that are declared next
+	group    string // the Group of the settings that are declared next
 }
 
 // value declares a setting with a single value.
@@ -93,8 +93,8 @@ func (t *table) setDefaults() error {
 	return nil
 }
 
-// locate prefixes a validation error with the source of the first of its settings that the user has set. The defaults
-// are valid, so there normally is one.
+// locate prefixes a validation error with the source (file position, variable or flag) of the first setting in c.keys that the
+// user has set. Such a setting normally exists, because the defaults are valid.
 func (t *table) locate(c *validationError) error {
 	if items := t.byKey[c.keys[0]].itemSources; c.item < len(items) {
 		return fmt.Errorf("%s: %s: %s", items[c.item], c.keys[0], c.text)
@@ -107,14 +107,14 @@ func (t *table) locate(c *validationError) error {
 	return fmt.Errorf("%s: %s", c.keys[0], c.text)
 }
 
-// removedKeys maps the keys of earlier versions to what replaces them.
+// removedKeys maps the keys of earlier versions to advice about the replacement.
 var removedKeys = map[string]string{
 	"amqp.anonymous":  "auth.required decides whether clients must log in",
 	"cluster.routers": "give each router a grant (see `posthouse router --help`), and list the members in its cluster.members",
 	"users":           "users are stored in the cluster, so add them with `posthouse user add`",
 }
 
-// unknownKey returns the error for a key that names no setting, suggesting the closest one.
+// unknownKey returns the error for a key that names no setting. The error suggests the most similar key.
 func (t *table) unknownKey(key string) error {
 	if replacement, ok := removedKeys[key]; ok {
 		return fmt.Errorf("%s: this setting was removed; %s", key, replacement)
@@ -122,7 +122,8 @@ func (t *table) unknownKey(key string) error {
 	return fmt.Errorf("%s: unknown setting; %s", key, t.suggest(key, len(key)/2+1, func(s *Setting) string { return s.Key }))
 }
 
-// suggest proposes the setting whose name is closest to unknown. If none is within maxDistance edits, it refers to the help.
+// suggest returns a hint that proposes the setting whose name is closest to unknown. If no name is within maxDistance edits, the
+// hint refers to the help.
 func (t *table) suggest(unknown string, maxDistance int, name func(*Setting) string) string {
 	remedy := "see `posthouse serve --help`"
 	for _, s := range t.settings {
@@ -133,7 +134,7 @@ func (t *table) suggest(unknown string, maxDistance int, name func(*Setting) str
 	return remedy
 }
 
-// Nearest returns the name that a misspelled one most likely means, or "" if none is similar.
+// Nearest returns the element of names that is most similar to the misspelled name unknown, or "" if none is similar.
 func Nearest(unknown string, names []string) (nearest string) {
 	maxDistance := len(unknown)/3 + 1
 	for _, name := range names {
@@ -176,10 +177,10 @@ var clientVariables = []string{"POSTHOUSE_CONFIG", "POSTHOUSE_URL", "POSTHOUSE_A
 	"POSTHOUSE_TLS_KEY", "POSTHOUSE_CONTEXT", "POSTHOUSE_CONTEXTS", "POSTHOUSE_USER", "POSTHOUSE_PASSWORD", "POSTHOUSE_TOKEN",
 	"POSTHOUSE_ALLOW_PLAINTEXT"}
 
-// serviceVariable matches the NAME=VALUE pairs that Kubernetes adds to a pod's environment for each Service in its
-// namespace. Their names start with the Service's name, so a Service called posthouse or posthouse-admin shares the
-// prefix of the settings. The value is part of the match: POSTHOUSE_ADMIN_PORT=tcp://10.96.0.7:8672 comes from
-// Kubernetes, but POSTHOUSE_ADMIN_PORT=8672 is an operator's mistake and must be reported.
+// serviceVariable matches the NAME=VALUE pairs that Kubernetes adds to a pod's environment for each Service in the namespace.
+// Each NAME starts with the Service's name, so a Service called posthouse or posthouse-admin produces variables with the prefix
+// of the settings. The value is part of the match: POSTHOUSE_ADMIN_PORT=tcp://10.96.0.7:8672 comes from Kubernetes, but
+// POSTHOUSE_ADMIN_PORT=8672 is an operator's mistake and must be reported.
 var serviceVariable = regexp.MustCompile(`^\w+_(` + strings.Join([]string{
 	`SERVICE_HOST=[0-9a-fA-F.:]+`,
 	`SERVICE_PORT(_\w+)?=\d+`,

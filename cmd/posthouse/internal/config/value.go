@@ -33,12 +33,13 @@ func parsed[T any](typeName string, to *T, parse func(string) (T, error)) value 
 
 func duration(to *time.Duration) value { return parsed("DURATION", to, model.ParseDuration) }
 
-// timeout is a duration that cannot be turned off.
+// timeout is like duration but refuses zero, because a timeout cannot be turned off.
 func timeout(to *time.Duration) value { return parsed("DURATION", to, aboveZero(model.ParseDuration)) }
 
 func size(to *int64) value { return parsed("SIZE", to, aboveZero(model.ParseSize)) }
 
-// aboveZero makes parse refuse zero, which the node's parts would replace with their defaults (G18).
+// aboveZero wraps parse so that zero is an error. The node's components would silently replace zero with a default, which G18
+// forbids.
 func aboveZero[T ~int64](parse func(string) (T, error)) func(string) (T, error) {
 	return func(s string) (T, error) {
 		v, err := parse(s)
@@ -76,7 +77,7 @@ func name(to *string) value {
 // zoneRE is the syntax of a Kubernetes label value that is not empty.
 var zoneRE = regexp.MustCompile(`^[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?$`)
 
-// CheckZone returns an error unless s is valid as a node's zone. The empty string is valid, and means none.
+// CheckZone returns an error unless s is valid as a node's zone. The empty string is valid, and means no zone.
 func CheckZone(s string) error {
 	if s != "" && !zoneRE.MatchString(s) {
 		return fmt.Errorf("%q is not a valid zone; use up to 63 letters and digits, with . _ - between them", s)
@@ -120,7 +121,7 @@ func hostPort(to *string) value {
 	}}
 }
 
-// reachable parses a host:port that others can connect to.
+// reachable parses a host:port that other machines can connect to, so it refuses a wildcard host and port 0.
 func reachable(to *string) value {
 	return value{"HOST:PORT", func(s string) error {
 		if err := hostPort(to).set(s); err != nil {

@@ -25,7 +25,7 @@ func (a Position) errorf(format string, args ...any) error {
 	return fmt.Errorf("%s: %w", a, fmt.Errorf(format, args...))
 }
 
-// PositionOf returns where a node begins.
+// PositionOf returns the position at which a YAML node begins.
 func PositionOf(file string, n ast.Node) Position {
 	if m, ok := n.(*ast.MappingNode); ok && !m.IsFlowStyle && len(m.Values) > 0 {
 		n = m.Values[0]
@@ -37,8 +37,8 @@ func PositionOf(file string, n ast.Node) Position {
 	return Position{file, p.Line, p.Column}
 }
 
-// ParseYAML returns the syntax tree of a file that has one document, or nil if it is empty. An error starts with file
-// and the position.
+// ParseYAML returns the syntax tree of a file, or nil if the file is empty. The file must not have several documents. An error
+// starts with the file name and the position.
 func ParseYAML(file string, data []byte) (ast.Node, error) {
 	tree, err := parser.ParseBytes(data, 0)
 	if err != nil {
@@ -61,7 +61,8 @@ func ParseYAML(file string, data []byte) (ast.Node, error) {
 	return tree.Docs[0].Body, nil
 }
 
-// readYAML applies a file. It walks the syntax tree instead of unmarshaling, so that errors can name the line and key.
+// readYAML applies the settings in a file. It walks the syntax tree instead of unmarshaling, so that errors can name the line and
+// key.
 func (t *table) readYAML(file string, data []byte) error {
 	body, err := ParseYAML(file, data)
 	if body == nil {
@@ -70,7 +71,7 @@ func (t *table) readYAML(file string, data []byte) error {
 	return t.readSection(file, "", body)
 }
 
-// Pairs returns the key-value pairs of a node, or false if it is not a mapping. A null is an empty mapping.
+// Pairs returns the key-value pairs of n, or false if n is not a mapping. A null counts as an empty mapping.
 func Pairs(n ast.Node) ([]*ast.MappingValueNode, bool) {
 	switch n := n.(type) {
 	case *ast.MappingNode:
@@ -83,7 +84,7 @@ func Pairs(n ast.Node) ([]*ast.MappingValueNode, bool) {
 	return nil, false
 }
 
-// entries returns the key-value pairs of a mapping.
+// entries is like Pairs, but returns an error with the position if n is not a mapping.
 func entries(file, key string, n ast.Node) ([]*ast.MappingValueNode, error) {
 	if pairs, ok := Pairs(n); ok {
 		return pairs, nil
@@ -175,7 +176,7 @@ func (s *setting) readRecord(file string, item ast.Node) error {
 	return nil
 }
 
-// Scalar returns the text of a node, or false if it is not a scalar. A null is empty.
+// Scalar returns the text of n, or false if n is not a scalar. A null yields "".
 func Scalar(n ast.Node) (string, bool) {
 	switch n := n.(type) {
 	case *ast.StringNode:

@@ -15,15 +15,15 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// action is what a form does. The form names it in the field "action".
+// action is an operation that a form submits. The form's field "action" names the operation.
 type action struct {
 	// preview, if set, reports what run would do. The user must then confirm.
 	preview func(*request) (*confirmation, error)
 	// run performs the action and describes its result.
 	run func(*request) (notice string, err error)
-	// next is the path of the page that follows. By default it is the form's own page.
+	// next is the path of the page to redirect to after success. The default is the form's own page.
 	next string
-	// stay shows the form again with its input instead, for an action that is harmless to repeat.
+	// stay shows the form again with the user's input, instead of redirecting. Set stay only if the action is harmless to repeat.
 	stay bool
 	// forOwners means that the API allows the action without a role, on the user's own subscriptions.
 	forOwners bool
@@ -36,26 +36,27 @@ type confirmation struct {
 	Changes     []change // shown as a table
 	Destructive bool
 	Button      string
-	// Fields are submitted with the confirmation, in addition to the original form. They tie the action to what was shown.
+	// Fields are submitted with the confirmation, in addition to the original form, to restrict the action to what the preview
+	// showed. For example, a purge submits the last sequence number, so that later messages are kept.
 	Fields url.Values
-	// Drops is the number of messages that the action drops, if Fields cannot bound it.
+	// Drops is the number of messages that the action would drop. It is set only if Fields cannot bound that number.
 	Drops    uint64
-	Repeated bool // the user has confirmed an earlier preview, with far fewer drops
-	Unneeded bool // the action is harmless this time, and runs at once
+	Repeated bool // The user has confirmed an earlier preview, which showed far fewer drops.
+	Unneeded bool // The action is harmless this time, and runs without a confirmation.
 }
 
-// change is a setting with its old and new value.
+// change is a setting with the old and the new value.
 type change struct{ Name, From, To string }
 
-// act handles a form. It shows the preview, or runs the action and redirects. If the action fails or is canceled, it shows
-// the page again with the user's input.
+// act handles a submitted form: it either shows the action's preview, or runs the action and redirects. If the action fails or is
+// canceled, the page is shown again with the user's input.
 func (r *request) act() {
 	a, ok := r.page.actions[r.Form("action")]
 	switch {
 	case !ok:
 		r.Error = admin.Errorf(admin.ErrInvalid, "this page has no action %.40q", r.Form("action"))
 	case !r.Monitor() && !a.forOwners:
-		// The API would refuse the change, but only after a preview that can be costly.
+		// Refuse early. The API would refuse the change too, but only after a preview that can be costly.
 		r.Error = admin.Errorf(admin.ErrForbidden, "user %q may not do this: it requires the role operator", r.User)
 	}
 	if r.Error != nil || r.Form("confirm") == "no" {
@@ -68,7 +69,8 @@ func (r *request) act() {
 			r.show()
 			return
 		}
-		// The dry run is repeated for the confirmed form, because the backlog may have grown.
+		// The preview also runs for a confirmed form, because the backlog may have grown. If the action would drop far more
+		// messages than were shown, ask again.
 		shown, _ := parseNumber("drops", r.Form("drops"))
 		if confirmed := r.Form("confirm") == "yes" || c.Unneeded; !confirmed || loss.ExceedsConfirmed(c.Drops, shown) {
 			c.Repeated = confirmed
@@ -92,7 +94,7 @@ func (r *request) act() {
 	r.show()
 }
 
-// ask shows a confirmation, whose form repeats the one that was submitted.
+// ask shows the confirmation page. The form on that page resubmits the original fields together with c.Fields.
 func (r *request) ask(c *confirmation) {
 	fields := maps.Clone(r.http.PostForm)
 	maps.Copy(fields, c.Fields)
@@ -107,8 +109,8 @@ const (
 	maxNotice    = 1500
 )
 
-// redirect ends a successful action, so that a reload does not repeat it. The notice travels in a cookie: in the URL,
-// anyone could forge it with a link.
+// redirect ends a successful action with a redirect, so that a reload does not repeat the action. The notice travels in a cookie,
+// because anyone could forge a notice in the URL by sending the user a link.
 func (r *request) redirect(path, notice string) {
 	notice = strings.ToValidUTF8(notice[:min(len(notice), maxNotice)], "")
 	setCookie(r.w, r.http, noticeCookie, base64.RawURLEncoding.EncodeToString([]byte(notice)), time.Minute)
@@ -119,7 +121,8 @@ func (r *request) redirect(path, notice string) {
 	http.Redirect(r.w, r.http, target, http.StatusSeeOther)
 }
 
-// takeNotice returns the notice of the previous action, once. A periodic reload, maybe of another tab, does not take it.
+// takeNotice returns the notice of the previous action, and deletes the cookie. A periodic reload by console.js does not take the
+// notice, because the reload may come from another tab.
 func (r *request) takeNotice() string {
 	c, err := r.http.Cookie(noticeCookie)
 	if err != nil || r.http.Header.Get("X-Requested-With") != "" {
@@ -130,10 +133,10 @@ func (r *request) takeNotice() string {
 	return string(notice)
 }
 
-// orUnset returns the value of a setting for a change.
+// orUnset returns the text that a change shows for a setting's value.
 func orUnset(value string) string { return cmp.Or(value, "not set") }
 
-// sentences turns phrases into effects. The template escapes them.
+// sentences turns phrases into sentences for confirmation.Effects. Escaping is left to the template.
 func sentences(phrases []string) (effects []string) {
 	for _, phrase := range phrases {
 		effects = append(effects, capitalize(phrase)+".")

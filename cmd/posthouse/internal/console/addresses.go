@@ -39,7 +39,7 @@ func loadAddress(r *request) (any, error) {
 	var err error
 	concurrently(
 		func() { p.Usage, err = r.api.Address(r.ctx, admin.AddressRef{Address: r.Query("name")}) },
-		func() { brokers, _ = r.api.Brokers(r.ctx) }, // only a member knows them
+		func() { brokers, _ = r.api.Brokers(r.ctx) }, // fails unless this node is a member
 	)
 	if err != nil {
 		return nil, err

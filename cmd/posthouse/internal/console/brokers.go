@@ -26,7 +26,7 @@ func brokerRules(list admin.BrokerList) (rows []brokerRule) {
 	return rows
 }
 
-// Status returns the state of the direction.
+// Status returns the state of the rule in this direction.
 func (r brokerRule) Status() badge {
 	state := r.Bridge.State
 	switch state {

@@ -11,8 +11,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// chart is the data of the template "chart": values over time. All coordinates are percentages of the plot, so that the
-// plot stretches with the page while its text does not.
+// chart is the data of the template "chart", which plots values over time. All coordinates are percentages of the plot, so that
+// the plot stretches with the page but the text does not.
 type chart struct {
 	Label          string // for screen readers
 	Note           string
@@ -41,7 +41,8 @@ type point struct {
 	value float64
 }
 
-// pastWindow returns the width of a chart for data that begins age ago. A young node thus still fills its charts.
+// pastWindow returns the time span of a chart whose oldest data has the given age. The span grows in steps from 2 minutes to an
+// hour, so that a recently started node still fills the chart.
 func pastWindow(age time.Duration) time.Duration {
 	for _, window := range []time.Duration{2 * time.Minute, 4 * time.Minute, 8 * time.Minute, 20 * time.Minute, 40 * time.Minute} {
 		if age <= window {
@@ -97,7 +98,8 @@ func (c *chart) format(points []point) string {
 	return b.String()
 }
 
-// add adds a line. If floor is not empty, it fills the area down to that line, whose points are in reverse order.
+// add adds a line to the chart. If floor is not empty, the area between line and floor is filled. The points of floor must be in
+// reverse order.
 func (c *chart) add(name, class string, line, floor []point) {
 	s := series{Name: name, Class: class, Line: c.format(line)}
 	if len(floor) > 0 {
@@ -106,14 +108,14 @@ func (c *chart) add(name, class string, line, floor []point) {
 	c.Series = append(c.Series, s)
 }
 
-// maxStacked is the number of colors. Further nodes share the last one.
+// maxStacked is the number of colors in a rateChart. Further nodes share the last color.
 const maxStacked = 6
 
-// burstSamples is the number of the highest rates that may exceed the scale of a chart.
+// burstSamples is how many of the highest samples may exceed the scale of a chart.
 const burstSamples = 3
 
-// rateChart stacks the rates of the nodes. If a node's history is incomplete, the gap thus shows as a missing color, and is
-// not mistaken for a drop in traffic.
+// rateChart draws the rates of the nodes as stacked areas, with one color per node. A gap in a node's history therefore shows as
+// a missing color, and is not mistaken for a drop in traffic. The result is nil with fewer than two samples.
 func rateChart(label string, nodes []admin.NodeRates, ratesOf func(*admin.NodeRates) []float32) *chart {
 	length := 0
 	for i := range nodes {
@@ -136,7 +138,8 @@ func rateChart(label string, nodes []admin.NodeRates, ratesOf func(*admin.NodeRa
 			}
 		}
 	}
-	// One short burst must not flatten the rest of the hour.
+	// A short burst must not flatten the rest of the chart. If the peak is more than four times the usual maximum, which ignores
+	// the burstSamples highest totals, scale the chart to the usual maximum.
 	totals := slices.Sorted(slices.Values(sums[layers]))
 	peak, note := totals[length-1], ""
 	if usual := totals[max(length-1-burstSamples, 0)]; length > 2*burstSamples && usual > 0 && peak > 4*usual {
@@ -156,15 +159,15 @@ func rateChart(label string, nodes []admin.NodeRates, ratesOf func(*admin.NodeRa
 			name = human.Plural(len(nodes)-layer, "other")
 		}
 		if slices.Equal(sums[layer], sums[layer+1]) && layer > 0 {
-			line, floor = nil, nil // the line would cover that of the layer below
+			line, floor = nil, nil // this layer's line would hide the line below
 		}
 		c.add(name, fmt.Sprint("color", layer), line, floor)
 	}
 	return c
 }
 
-// backlogChart draws a backlog with its limit and its forecast, in messages or in bytes, whichever limit is nearer. The last
-// sample is the current size.
+// backlogChart draws a backlog with its limit and forecast. The unit is messages or bytes, depending on which limit is nearer.
+// The last sample must be the current size.
 func backlogChart(s *admin.Subscription, samples []admin.BacklogSample) *chart {
 	var forecast admin.Forecast
 	if s.Forecast != nil {
@@ -195,7 +198,8 @@ func backlogChart(s *admin.Subscription, samples []admin.BacklogSample) *chart {
 	projection := project(current, growth, limit, future)
 	peak = max(peak, projection[len(projection)-1].value)
 
-	// A small backlog gets its own scale. Below its limit it would be a flat line.
+	// Do not draw the limit if the backlog and its forecast stay below 1/20 of the limit, because at that scale the backlog would
+	// be a flat line. A backlog that is always empty is drawn with its limit.
 	showLimit := limit > 0 && (peak == 0 || peak >= limit/20)
 	if showLimit {
 		peak = max(peak, limit)
@@ -213,7 +217,8 @@ func backlogChart(s *admin.Subscription, samples []admin.BacklogSample) *chart {
 	return c
 }
 
-// usesBytes reports whether max-bytes matters more to a backlog than max-messages. next is the limit in its forecast.
+// usesBytes reports whether max-bytes matters more to a backlog than max-messages. next is the limit that the backlog is forecast
+// to reach, or "".
 func usesBytes(s *admin.Subscription, next string) bool {
 	l := s.Limits
 	switch {
@@ -225,7 +230,8 @@ func usesBytes(s *admin.Subscription, next string) bool {
 	return float64(s.Bytes)/float64(l.MaxBytes) > float64(s.Messages)/float64(l.MaxMessages)
 }
 
-// project returns the line of a backlog that changes by growth per second until it is empty or at its limit, if it has one.
+// project returns the forecast line of a backlog that changes by growth per second. The line levels off at zero or at limit. A
+// limit of 0 means no limit.
 func project(current, growth, limit float64, future time.Duration) []point {
 	end := max(current+growth*future.Seconds(), 0)
 	if limit > 0 {

@@ -11,7 +11,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// maxStalled bounds the stalled connections or links that come before the others.
+// maxStalled bounds the stalled connections or links that are listed at the top of the first page.
 const maxStalled = 100
 
 // filter returns the filters and the page that the URL selects.
@@ -25,7 +25,7 @@ func (r *request) filter() admin.ListConnectionsRequest {
 // Filtered reports whether the URL selects only some connections or links.
 func (r *request) Filtered() bool { return r.filter() != admin.ListConnectionsRequest{Limit: pageSize} }
 
-// stalledFilter returns the filter for all stalled entries, whatever the page.
+// stalledFilter returns the URL's filter, changed to select only stalled entries and to ignore the page position.
 func (r *request) stalledFilter() admin.ListConnectionsRequest {
 	f := r.filter()
 	f.Stalled = true
@@ -34,7 +34,8 @@ func (r *request) stalledFilter() admin.ListConnectionsRequest {
 	return f
 }
 
-// stalledFirst returns the rows of a page. The first page starts with the stalled rows, and no page repeats them.
+// stalledFirst returns the rows of a page. The first page starts with the stalled rows, which are removed from their normal
+// positions on every page.
 func stalledFirst[Row any](r *request, stalled, page []Row, id func(Row) string) (rows []Row, isStalled map[string]bool) {
 	isStalled = map[string]bool{}
 	for _, row := range stalled {
@@ -75,7 +76,7 @@ type linkList struct {
 
 func loadLinks(r *request) (any, error) { return listLinks(r, "") }
 
-// listLinks returns the links that the URL selects, of one connection unless that is empty.
+// listLinks returns the links that the URL selects. If connection is not empty, only that connection's links are listed.
 func listLinks(r *request, connection string) (list linkList, err error) {
 	var stalled admin.Links
 	var stalledErr error

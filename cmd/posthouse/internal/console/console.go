@@ -1,15 +1,15 @@
 // Package console serves the web console under admin.PathConsole.
 //
-// The console is a client of the admin API. It calls the API in process as the user who has logged in, so roles,
-// validation and the audit log apply as they do to any other client. Its only state is the login sessions.
+// The console is a client of the admin API. It calls the API in process as the logged-in user, so roles, validation and the audit
+// log apply just as for any other client. The console's only state is the login sessions.
 //
-// Each page is a template that the server renders from the result of a load function. A form posts to the URL of its own
-// page and names an action (action.go). The pages work without JavaScript. With it, static/console.js reloads a live page
-// every few seconds and patches the differences into the document.
+// Each page is a template that the server renders from the result of a load function. A form posts to the URL of the page that
+// contains the form, and names an action (action.go). The pages work without JavaScript. With JavaScript, static/console.js
+// reloads a live page every few seconds and patches the differences into the document.
 //
-// Names, addresses and messages are chosen by clients, and are untrusted. html/template escapes them, and no code here
-// converts a string to template.HTML. The content security policy is a second barrier: it allows no inline script or
-// style, no other origin, and no assignment of strings as HTML.
+// Names, addresses and messages are untrusted, because clients choose them. html/template escapes these strings, and no code here
+// converts a string to template.HTML. The content security policy is a second barrier, which allows no inline script or style, no
+// other origin, and no assignment of strings as HTML.
 package console
 
 import (
@@ -38,14 +38,15 @@ var files embed.FS
 const contentSecurityPolicy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; " +
 	"form-action 'self'; frame-ancestors 'none'; base-uri 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
 
-// Config holds what the console needs from its node.
+// Config holds what the console needs from the node.
 type Config struct {
 	Node  string
 	Guard *auth.Guard
 	// Client returns a client that calls this node's admin API for a successful or anonymous login. remote is the
 	// browser's network address, for the audit log.
 	Client func(login *auth.Login, remote string) *admin.Client
-	// Admit passes a request to next when it is the user's turn, or answers it with an error.
+	// Admit applies the admin listener's limits on concurrent requests. It calls next once the request has a slot, or else
+	// responds with an error.
 	Admit func(w http.ResponseWriter, r *http.Request, user string, next http.HandlerFunc)
 }
 
@@ -53,7 +54,7 @@ type Config struct {
 type page struct {
 	path    string // below admin.PathConsole; also the name of the template, or "overview" if empty
 	section string // the entry in the navigation
-	live    bool   // the browser reloads it periodically; not for pages whose reads are audited
+	live    bool   // The browser reloads the page periodically. Must be false if the page's reads are audited.
 	load    func(*request) (any, error)
 	actions map[string]action
 }
@@ -84,7 +85,8 @@ var pages = []page{
 	{path: "publish", section: "Publish", load: func(*request) (any, error) { return nil, nil }, actions: publishActions},
 }
 
-// templates are parsed on first use, so that other commands and nodes without a visitor do not pay for them.
+// templates returns the parsed templates. Parsing happens on first use, so that other commands, and nodes whose console is never
+// opened, avoid the cost.
 var templates = sync.OnceValue(func() *template.Template {
 	return template.Must(template.New("").Funcs(templateFuncs).ParseFS(files, "templates/*.html"))
 })
@@ -92,7 +94,7 @@ var templates = sync.OnceValue(func() *template.Template {
 type console struct {
 	Config
 	sessions  *sessions
-	exchanges *account.Slots // calls to issuers, by the browser's IP address
+	exchanges *account.Slots // limits concurrent calls to issuers, fairly by the browser's IP address
 }
 
 // New returns the console's handler. The caller must refuse cross-origin requests other than navigations, and requests for
@@ -146,7 +148,7 @@ type request struct {
 
 	Node         string
 	User         string // empty on the login page
-	Person       string // who has signed in as User through an issuer, or empty
+	Person       string // the person who signed in as User through an issuer, or empty
 	CanLogOut    bool
 	CSRF         string            // the token that each form must return
 	permissions  *auth.Permissions // nil on the login page
@@ -156,7 +158,7 @@ type request struct {
 
 	Title  string
 	Notice string // the result of the previous action
-	Error  error  // why this action has failed
+	Error  error  // why the submitted action failed
 	Data   any    // the result of page.load
 	Live   bool
 }
@@ -164,10 +166,11 @@ type request struct {
 // Section returns the page's entry in the navigation.
 func (r *request) Section() string { return r.page.section }
 
-// Monitor reports whether the user has the role monitor. Any other user sees only its own subscriptions and queues.
+// Monitor reports whether the user has at least the role monitor. Other users see only their own subscriptions and queues.
 func (r *request) Monitor() bool { return r.level >= auth.Monitor }
 
-// Operator reports whether the user has the role operator. Templates use it to hide forms; the API enforces it.
+// Operator reports whether the user has at least the role operator. Templates call Operator only to hide forms; the API enforces
+// the role.
 func (r *request) Operator() bool { return r.level >= auth.Operator }
 
 // Administrator is like Operator, for the role administrator.
@@ -181,7 +184,8 @@ func (r *request) Form(name string) string {
 	return strings.ReplaceAll(r.http.PostForm.Get(name), "\r\n", "\n")
 }
 
-// With returns the page's URL with some parameters replaced. pairs alternates names and values; an empty value removes one.
+// With returns the page's URL with some parameters replaced. pairs alternates names and values. An empty value removes the
+// parameter.
 func (r *request) With(pairs ...any) string { return link(r.page.path, r.http.URL.Query(), pairs) }
 
 // pageURL returns the URL of a page. pairs is as in request.With.
@@ -197,7 +201,7 @@ func link(path string, query url.Values, pairs []any) string {
 	return (&url.URL{Path: admin.PathConsole + path, RawQuery: query.Encode()}).String()
 }
 
-// parseNumber parses the value of a parameter or a field. An empty one is 0.
+// parseNumber parses the value of a URL parameter or a form field. Empty text yields 0.
 func parseNumber(name, text string) (uint64, error) {
 	n, err := model.ParseCount(text)
 	if err != nil && text != "" {
@@ -220,10 +224,10 @@ func (r *request) Health() badge {
 	return badge{text, "bad"}
 }
 
-// errNoQuorum replaces the calls that would wait for meta's leader in vain.
+// errNoQuorum is returned instead of making an API call that would wait in vain for the meta group's leader.
 var errNoQuorum = admin.Errorf(admin.ErrUnavailable, "this information is stored in the cluster, which has no quorum")
 
-// checkQuorum returns errNoQuorum if meta is known to have no leader.
+// checkQuorum returns errNoQuorum if the meta group is known to have no leader.
 func (r *request) checkQuorum() error {
 	if len(r.Cluster.Groups) > 0 && r.Cluster.Groups[0].Leader == "" {
 		return errNoQuorum
@@ -231,7 +235,8 @@ func (r *request) checkQuorum() error {
 	return nil
 }
 
-// show loads and renders the page. If loading fails, it renders the error, and retries by itself if that may help.
+// show loads and renders the page. If loading fails, show renders an error page, which reloads automatically if the error may be
+// temporary.
 func (r *request) show() {
 	if r.page.section == "Overview" && !r.Monitor() {
 		http.Redirect(r.w, r.http, pageURL("subscriptions"), http.StatusSeeOther)
@@ -248,7 +253,8 @@ func (r *request) show() {
 		name, r.Data, status = "error.html", loadError{err, statusOf(err)}, statusOf(err)
 		live = err == errNoQuorum || (live && status == http.StatusServiceUnavailable)
 	}
-	// A reload would discard the input of a failed form, and would repeat a denial in the audit log.
+	// Do not reload after a POST, which would discard the input of a failed form, or after a denial, which would be repeated in
+	// the audit log.
 	r.Live = live && r.http.Method != http.MethodPost && !errors.Is(r.ClusterError, admin.ErrForbidden)
 	r.Notice = cmp.Or(r.Notice, r.takeNotice())
 	r.render(status, name)
@@ -281,7 +287,7 @@ func (r *request) render(status int, name string) {
 	_, _ = b.WriteTo(r.w) // fails only if the client has gone
 }
 
-// concurrently runs the functions and waits for all, so that a page waits for an unreachable node only once.
+// concurrently runs fs in parallel and waits for all to return, so that the timeouts for an unreachable node do not add up.
 func concurrently(fs ...func()) {
 	var wg sync.WaitGroup
 	for _, f := range fs {

@@ -25,7 +25,8 @@ func redeliverAction() action {
 	return a
 }
 
-// tryRedeliver redelivers the messages that the form selects, or only counts them. "seq" selects a single one.
+// tryRedeliver redelivers the messages that the form selects, or only counts the messages if dryRun is set. The field "seq"
+// selects a single message.
 func tryRedeliver(r *request, s *admin.Subscription, dryRun bool) (done admin.Redelivery, err error) {
 	req := admin.RedeliverRequest{SubscriptionRef: refOf(s), DropFilter: dropFilter(r.Form), Selector: r.Form("selector"), DryRun: dryRun}
 	if r.Form("seq") != "" {

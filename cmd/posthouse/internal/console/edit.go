@@ -7,7 +7,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// editRequest reads the form that edits a subscription. An empty field changes nothing, so a stale page undoes no other edit.
+// editRequest reads the form that edits a subscription. An empty field changes nothing, so that submitting a stale page does not
+// undo someone else's edit.
 func editRequest(r *request, s *admin.Subscription) admin.EditSubscriptionRequest {
 	req := admin.EditSubscriptionRequest{SubscriptionRef: refOf(s)}
 	if address := strings.TrimSpace(r.Form("new-address")); address != "" {

@@ -7,7 +7,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// findPage is the data of find.html. It has its own error, so that the user can correct the form.
+// findPage is the data of find.html. A failed search sets Error instead of showing the error page, so that the user can correct
+// the form.
 type findPage struct {
 	Found admin.Findings
 	Error error

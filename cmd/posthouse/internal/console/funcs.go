@@ -47,7 +47,7 @@ var templateFuncs = template.FuncMap{
 	"selectorWarning": selector.Warning,
 }
 
-// number converts a value of any numeric type.
+// number converts a value of any numeric type to float64.
 func number(n any) float64 { return reflect.ValueOf(n).Convert(reflect.TypeFor[float64]()).Float() }
 
 // size formats bytes, as in "1.5 KiB".
@@ -59,14 +59,14 @@ func size(bytes float64) string {
 
 func rate(perSecond float64) string { return human.Rate(math.Round(perSecond*10) / 10) }
 
-// parseDuration parses a duration in a response. An absent one is 0.
+// parseDuration parses a duration in an API response. An absent duration yields 0.
 func parseDuration(text string) time.Duration {
 	d, _ := time.ParseDuration(text)
 	return d
 }
 
-// sentence turns an error or a description from the API into a sentence. It leaves a leading field name or identifier,
-// such as "max-age:", in lower case.
+// sentence turns an error or a description from the API into a sentence. A leading field name or identifier, such as "max-age:",
+// stays in lower case.
 func sentence(v any) string {
 	return strings.TrimSuffix(capitalize(human.Escape(fmt.Sprint(v))), ".") + "."
 }
@@ -77,7 +77,7 @@ type span struct {
 	Code bool
 }
 
-// spans splits a text at pairs of backticks, in which the API quotes commands and settings.
+// spans splits text at pairs of backticks, which the API puts around commands and settings.
 func spans(text string) (all []span) {
 	parts := strings.Split(text, "`")
 	if unpaired := len(parts)%2 == 0; unpaired {
@@ -89,7 +89,8 @@ func spans(text string) (all []span) {
 	return all
 }
 
-// capitalize capitalizes the first word of text, unless it looks like a name.
+// capitalize capitalizes the first word of text. A word with any character other than a to z may be a name, and is left
+// unchanged.
 func capitalize(text string) string {
 	first, _, _ := strings.Cut(text, " ")
 	if text != "" && strings.Trim(first, "abcdefghijklmnopqrstuvwxyz") == "" {
@@ -115,16 +116,16 @@ func (m meter) Level() string {
 	return "good"
 }
 
-// badge is a short status with the CSS class of its color.
+// badge is a short status text, with the CSS class that sets the color.
 type badge struct{ Text, Level string }
 
-// statusOfSubscription summarizes the most important blocked reason.
+// statusOfSubscription returns the badge for a subscription's most important blocked reason.
 func statusOfSubscription(s admin.SubscriptionSummary) badge {
 	switch {
 	case s.Error != "":
 		return badge{"unavailable", "bad"}
 	case s.Blocked == "", s.Consumers > 0 && s.Out > 0 && slices.Contains([]string{"empty", "unacknowledged", "consumer-busy"}, s.Blocked):
-		// A working consumer passes through these reasons all the time.
+		// These reasons come and go constantly while a consumer makes progress, so they do not indicate a problem.
 		if s.Limit != "" && s.Out < s.In {
 			return badge{"slow", "warn"}
 		}

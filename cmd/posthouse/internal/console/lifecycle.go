@@ -33,7 +33,7 @@ func creationRequest(r *request) (admin.CreateSubscriptionRequest, error) {
 	}, cmp.Or(err, r.checkQuorum())
 }
 
-// previewCreation asks for a confirmation only if the new subscription can make another one drop messages.
+// previewCreation asks for a confirmation only if the new subscription can cause another subscription to drop messages.
 func previewCreation(r *request) (*confirmation, error) {
 	req, err := creationRequest(r)
 	if err != nil {
@@ -43,7 +43,7 @@ func previewCreation(r *request) (*confirmation, error) {
 	if err != nil {
 		return nil, err
 	}
-	// The API would return an existing subscription as it is, and so ignore the limits in the form.
+	// Refuse a name that is in use. The API would return the existing subscription unchanged, and ignore the limits in the form.
 	owner := cmp.Or(req.Owner, auth.Anonymous)
 	switch _, err := r.api.Subscription(r.ctx, admin.SubscriptionRef{Name: req.Name, Owner: owner}); {
 	case err == nil:
@@ -80,7 +80,8 @@ func createQueue(r *request) (string, error) {
 	if err := cmp.Or(err, r.checkQuorum()); err != nil {
 		return "", err
 	}
-	// The API also succeeds if the queue exists with these limits, and is perhaps full, so the notice promises nothing more.
+	// The API also succeeds if the queue already exists with these limits. That queue may even be full, so the notice says only
+	// that the queue exists.
 	s, err := r.api.CreateQueue(r.ctx, admin.CreateQueueRequest{Address: strings.TrimSpace(r.Form("address")), Limits: limits})
 	return fmt.Sprintf("The queue %s exists.", s.Name), err
 }
@@ -115,7 +116,8 @@ func previewDeletion(r *request, s *admin.Subscription) (*confirmation, error) {
 		c.Effects = append(c.Effects, "Unless the policy or a client creates the queue again, its address rejects publishes for a while, "+
 			"and is then a topic.")
 	}
-	// Without this field the API deletes only an empty queue, so one that was shown as empty loses nothing.
+	// Without the field "now", the API refuses to delete a queue that has messages. So if the preview showed an empty queue,
+	// messages that arrive before the confirmation are not lost.
 	if isQueue && (last.Messages > 0 || last.Error != "") {
 		c.Fields = url.Values{"now": {"true"}}
 	}
@@ -139,7 +141,7 @@ type deletedPage struct {
 func loadDeleted(r *request) (any, error) {
 	r.Title = "Recently deleted"
 	if !r.Monitor() {
-		// The node reads the whole list in order to sort it, which an untrusted user must not cause.
+		// Sorting requires reading the whole list, which is too costly to allow for an untrusted user.
 		return nil, admin.Errorf(admin.ErrForbidden, "this page requires the role monitor; use `posthouse subscription ls --deleted`")
 	}
 	if err := r.checkQuorum(); err != nil {

@@ -10,7 +10,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// maxDecoded bounds the bytes of each section that the node decodes for a browser. A download of bytes is not bounded.
+// maxDecoded bounds the bytes of each message section that the node decodes for a browser. The bound does not apply to downloads
+// of raw bytes.
 const maxDecoded = 256 << 10
 
 // maxFields bounds the fields on a message's page.
@@ -45,7 +46,7 @@ func loadMessage(r *request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	// A message that cannot be decoded still gets its page, because its encoding can be downloaded there.
+	// Show the page even if the message cannot be decoded, because the page offers the encoded message for download.
 	view, err := stored.ReadView(m, maxDecoded)
 	p := messagePage{Info: m.Info, View: view, Text: stored.Format(view.Body), Binary: !stored.IsText(view.Body), DecodeError: err}
 	if len(p.Fields) > maxFields {
@@ -55,7 +56,8 @@ func loadMessage(r *request) (any, error) {
 	return p, nil
 }
 
-// downloadPage has no template. With the parameter "encoded" it serves a whole AMQP message, and otherwise its body.
+// downloadPage serves a message's body as a file, or the whole AMQP message if the parameter "encoded" is set. The page has no
+// template.
 var downloadPage = &page{path: "download", section: "Subscriptions"}
 
 func download(r *request) {
@@ -78,7 +80,7 @@ func download(r *request) {
 	case err == nil:
 		file.start() // the body may be empty
 	case file.started:
-		// Only a broken response makes the browser report that the file is incomplete.
+		// Abort the response. Otherwise the browser would not report that the file is incomplete.
 		panic(http.ErrAbortHandler)
 	default:
 		r.Data = loadError{err, statusOf(err)}
@@ -86,7 +88,8 @@ func download(r *request) {
 	}
 }
 
-// attachment is a response that the browser saves as a file. Until the first write, an error page can take its place.
+// attachment is a response that the browser saves as a file. The headers are set at the first write, so until then the handler
+// can still send an error page instead.
 type attachment struct {
 	w       http.ResponseWriter
 	name    string
@@ -98,7 +101,7 @@ func (a *attachment) start() {
 		return
 	}
 	a.started = true
-	// The message's own content type would let its publisher serve a page or a script from the console's origin.
+	// Never use the message's own content type, which would let a publisher serve a page or a script from the console's origin.
 	a.w.Header().Set("Content-Type", "application/octet-stream")
 	a.w.Header().Set("Content-Disposition", `attachment; filename="`+a.name+`"`)
 }

@@ -22,7 +22,7 @@ type messagesPage struct {
 	Subscription   *admin.Subscription
 	Messages       []message
 	Next           uint64
-	Searched       uint64 // the messages that a selector was applied to
+	Searched       uint64 // the number of messages tested against the selector
 	SelectorError  error
 	HasDeadLetters bool
 }
@@ -66,7 +66,7 @@ func loadMessages(r *request) (any, error) {
 	return p, err
 }
 
-// peek joins the API's pages until it has enough messages, the backlog ends, or searchTime has passed.
+// peek reads pages from the API until it has peekCount messages, the backlog ends, or searchTime has passed.
 func peek(r *request, req admin.PeekRequest) (found admin.Messages, err error) {
 	for start := time.Now(); ; req.At = found.Next {
 		req.Count = uint64(peekCount - len(found.Messages))
@@ -123,7 +123,8 @@ func errNotInBacklog(seq uint64) error {
 	return admin.Errorf(admin.ErrNotFound, "message %d is no longer in the backlog", seq)
 }
 
-// trySkip skips the message that the form names, or only checks that it could. movedTo is its dead-letter address, if any.
+// trySkip skips the message that the form names, or only checks the request if dryRun is set. movedTo is the dead-letter address
+// that receives the message, or "" if the message is dropped.
 func trySkip(r *request, s *admin.Subscription, dryRun bool) (seq uint64, movedTo string, err error) {
 	if seq, err = r.seq("seq"); err != nil {
 		return 0, "", err
@@ -156,7 +157,7 @@ func skip(r *request, s *admin.Subscription) (string, error) {
 	return fmt.Sprintf("Dropped message %d.", seq), err
 }
 
-// requeueRequest reads the form, which names one message in "seq", or else means all up to "through".
+// requeueRequest reads the form, which selects either the message "seq" or all messages up to "through".
 func requeueRequest(r *request, s *admin.Subscription) (req admin.RequeueRequest, err error) {
 	req = admin.RequeueRequest{SubscriptionRef: refOf(s), Through: s.LastSeq, To: strings.TrimSpace(r.Form("to"))}
 	if r.Form("seq") != "" {
@@ -203,7 +204,7 @@ var errNothingToRequeue = admin.Errorf(admin.ErrNotFound, "nothing was requeued:
 // requeueTime bounds how long one form keeps moving batches, so that the browser gets a response.
 const requeueTime = 15 * time.Second
 
-// requeue moves batches of dead letters. It returns an error, which includes the number moved, unless it has moved all.
+// requeue moves the selected dead letters in batches. Unless all were moved, it returns an error that includes the number moved.
 func requeue(r *request, s *admin.Subscription) (string, error) {
 	req, err := requeueRequest(r, s)
 	if err != nil {

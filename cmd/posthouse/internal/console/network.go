@@ -19,7 +19,7 @@ type topology struct {
 	Duplicates map[string][]string
 
 	ViewBox string
-	Width   int // of the drawing at its natural size, in pixels
+	Width   int // the drawing's natural width, in pixels
 }
 
 // vertex is a router in the drawing.
@@ -37,7 +37,7 @@ type connector struct {
 	A, B        *vertex
 	Cost        uint32 // 0 for the uplink of an edge router
 	AToB, BToA  admin.Rate
-	X, Y, Width float64 // the position of its label, and the width of its line
+	X, Y, Width float64 // the position of the label, and the width of the line
 	Labeled     bool    // there is room for the label; the table below the drawing has all rates
 }
 
@@ -120,7 +120,8 @@ func (v *vertex) Height() float64 {
 	return 72
 }
 
-// Label returns the name, shortened to fit the router's box. It keeps the end, where the names of a fleet usually differ.
+// Label returns the router's name, shortened to fit the box. The end of the name is kept, because the names in a fleet usually
+// differ at the end.
 func (v *vertex) Label() string {
 	const length = 16
 	if r := []rune(v.Name); len(r) > length {
@@ -132,7 +133,7 @@ func (v *vertex) Label() string {
 // ArrowTo returns the arrow that points from v towards another router in the drawing.
 func (v *vertex) ArrowTo(other *vertex) string {
 	eighths := int(math.Round(math.Atan2(other.Y-v.Y, other.X-v.X) / (math.Pi / 4)))
-	return string([]rune("→↘↓↙←↖↑↗")[(eighths+8)%8]) + "\ufe0e" // the selector asks for text, not an emoji
+	return string([]rune("→↘↓↙←↖↑↗")[(eighths+8)%8]) + "\ufe0e" // U+FE0E selects the text glyph, not the emoji
 }
 
 // Lengths in the drawing, in pixels.
@@ -145,8 +146,8 @@ const (
 	marginY         = 60
 )
 
-// arrange places the routers so that their distances on the page approximate those in the network (stress majorization;
-// Gansner, Koren and North, 2004). It starts from a circle and uses no randomness, so a reload moves nothing.
+// arrange places the routers so that distances on the page approximate distances in the network (stress majorization; Gansner,
+// Koren and North, 2004). The layout starts from a circle and uses no randomness, so a reload does not move the routers.
 func (t *topology) arrange() {
 	distance := t.distances()
 	n := len(t.Routers)
@@ -156,7 +157,7 @@ func (t *topology) arrange() {
 		v.Y = -cos * connectorLength
 	}
 	for range min(400, 5_000_000/max(n*n, 1)+1) {
-		// All routers move at once, which preserves symmetry, and halfway, which prevents oscillation.
+		// Move all routers at once, to preserve symmetry. Move each router only halfway to its target, to prevent oscillation.
 		next := make([]struct{ x, y, weight float64 }, n)
 		for i, v := range t.Routers {
 			for j, other := range t.Routers {
@@ -201,7 +202,8 @@ func (t *topology) arrange() {
 	}
 }
 
-// distances returns the ideal distance between each pair of routers, by their indexes: the length of the shortest path.
+// distances returns the ideal distance in pixels between each pair of routers, indexed like t.Routers. The ideal distance is the
+// length of the shortest path.
 func (t *topology) distances() [][]float64 {
 	type arc struct {
 		to     int
@@ -221,7 +223,8 @@ func (t *topology) distances() [][]float64 {
 	all := make([][]float64, len(t.Routers))
 	for from := range all {
 		d := make([]float64, len(all))
-		for queue := []int{from}; len(queue) > 0; queue = queue[1:] { // breadth first is exact, because edges are leaves
+		// Breadth-first search is exact, because the only shorter arcs lead to edge routers, which are leaves.
+		for queue := []int{from}; len(queue) > 0; queue = queue[1:] {
 			for _, a := range arcs[queue[0]] {
 				if a.to != from && d[a.to] == 0 {
 					d[a.to], queue = d[queue[0]]+a.length, append(queue, a.to)

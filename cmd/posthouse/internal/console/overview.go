@@ -10,7 +10,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// overview is the data of overview.html. Each part has its own error, because the page matters most when parts are down.
+// overview is the data of overview.html. Each part of the page has a separate error, because operators need the page most when
+// part of the cluster is down.
 type overview struct {
 	Rates                admin.NetworkRates
 	RatesError           error
@@ -25,7 +26,8 @@ type overview struct {
 	Moves     []moveRow
 }
 
-// searchWait bounds how long the first scan of very many subscriptions delays the rest of the overview.
+// searchWait bounds the wait for the subscription search. With very many subscriptions the first scan is slow, and must not hold
+// up the rest of the overview.
 const searchWait = 3 * time.Second
 
 func loadOverview(r *request) (any, error) {
@@ -49,7 +51,7 @@ func loadOverview(r *request) (any, error) {
 		o.In, o.Out, o.Connections = o.In+latest(n.In), o.Out+latest(n.Out), o.Connections+n.Connections
 	}
 	nodes := slices.Concat(o.Rates.Nodes, o.Rates.LastKnown)
-	// An unreachable node keeps its color even without a history, so that the others keep theirs.
+	// Reserve a color for each unreachable node, even without a history, so that the colors of the other nodes do not shift.
 	for _, u := range o.Rates.Unreachable {
 		if !slices.ContainsFunc(nodes, func(n admin.NodeRates) bool { return n.Node == u.Node }) {
 			nodes = append(nodes, admin.NodeRates{Node: u.Node})

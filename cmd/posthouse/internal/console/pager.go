@@ -1,6 +1,6 @@
 package console
 
-// pager places a page in a list that the parameter offset moves through.
+// pager describes the position of a page within a list. The URL parameter "offset" selects the page.
 type pager struct {
 	First, Last    uint64 // positions of the rows among the matches, from 1
 	Matches        int
@@ -10,7 +10,7 @@ type pager struct {
 func (r *request) pager(offset uint64, rows, matches int) pager {
 	p := pager{First: offset + 1, Last: offset + uint64(rows), Matches: matches}
 	if offset > 0 {
-		// The list may have shrunk, so that it ends before offset.
+		// The list may have shrunk to fewer than offset rows.
 		p.Previous = r.With("offset", max(min(offset, uint64(matches)), pageSize)-pageSize)
 	}
 	if p.Last < uint64(matches) {

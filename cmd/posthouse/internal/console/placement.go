@@ -6,25 +6,25 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// placementRow is one group in the overview's placement table.
+// placementRow is one Raft group in the overview's placement table.
 type placementRow struct {
 	admin.Group
 	Cells []placementCell // one for each member
 }
 
-// placementCell is a member's part in a group. It is zero if the member has none.
+// placementCell describes a member's replica of a Raft group. The zero value means that the member has no replica.
 type placementCell struct {
 	Text string
 	Tone string // a CSS class
 }
 
-// moveRow is a move with the progress of its copy. Total is 0 unless a snapshot is being copied.
+// moveRow is a replica move, with the copy's progress in bytes. Total is 0 unless a snapshot is being copied.
 type moveRow struct {
 	admin.ReplicaMove
 	Copied, Total int64
 }
 
-// placementRows returns nothing if every member stores every shard.
+// placementRows returns the placement table, or nil if every member stores every shard.
 func placementRows(c admin.Cluster) (rows []placementRow) {
 	if !c.HasPlacement() {
 		return nil

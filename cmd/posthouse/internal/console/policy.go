@@ -18,7 +18,7 @@ type policyPage struct {
 	MoreRules     int
 	Usage         []admin.Usage
 	Retentions    []admin.Retention
-	Explanation   *admin.Explanation // of the address in the URL
+	Explanation   *admin.Explanation // for the address in the URL, if any
 	ExplainError  error
 }
 
@@ -66,7 +66,8 @@ func setPolicy(r *request, dryRun bool) (admin.PolicyChange, error) {
 	if err != nil {
 		return admin.PolicyChange{}, admin.Errorf(admin.ErrInvalid, "%v", err)
 	}
-	// A pasted file has no version. It must still not overwrite a change that came after the preview.
+	// A pasted policy may have no version. Use the version from the preview then, so that the policy cannot overwrite a change
+	// made after the preview.
 	policy.Version = cmp.Or(policy.Version, r.Form("version"))
 	return r.api.SetPolicy(r.ctx, admin.SetPolicyRequest{Policy: policy, DryRun: dryRun})
 }

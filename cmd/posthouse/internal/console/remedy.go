@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// finding is one reason why a subscription is blocked, with the buttons that help.
+// finding is a reason why a subscription is blocked, with buttons for the possible remedies.
 type finding struct {
 	admin.BlockedReason
 	Remedies []remedy
@@ -19,12 +19,12 @@ type remedy struct {
 	Label  string
 	URL    string
 	Action string
-	level  auth.Level // the least that may use it
+	level  auth.Level // the lowest level that may use the button
 }
 
 // findings returns the blocked reasons of s, with the remedies that the user may use.
 func (r *request) findings(s *admin.Subscription) (all []finding) {
-	var offered []remedy // several reasons often concern the same message
+	var offered []remedy // avoids duplicate buttons when several reasons concern the same message
 	for _, reason := range s.BlockedReasons {
 		remedies := slices.DeleteFunc(r.remedies(s, reason), func(m remedy) bool { return r.level < m.level || slices.Contains(offered, m) })
 		offered = append(offered, remedies...)
@@ -33,9 +33,10 @@ func (r *request) findings(s *admin.Subscription) (all []finding) {
 	return all
 }
 
-// MayPeek reports whether the user may read the messages of s. Templates use it to hide links; the API enforces it.
+// MayPeek reports whether the user may read the messages of s. Templates call MayPeek only to hide links; the API enforces the
+// permission.
 func (r *request) MayPeek(s *admin.Subscription) bool {
-	// Without the role monitor, a user sees only its own subscriptions and queues.
+	// The API shows a user without the role monitor only that user's own subscriptions and queues.
 	isOwn := s.Owner == r.User || !r.Monitor()
 	return (isOwn || r.Operator()) && r.permissions.Check(auth.Receive, s.Address) == nil
 }
@@ -80,7 +81,7 @@ func (r *request) remedies(s *admin.Subscription, reason admin.BlockedReason) []
 	return view
 }
 
-// subjectLink returns the link from a condition of the cluster to what it is about.
+// subjectLink returns a link to the page that shows the subject of a cluster condition.
 func subjectLink(c admin.Condition) remedy {
 	switch {
 	case c.Subscription != "":

@@ -24,18 +24,21 @@ const (
 	sessionLifetime    = 12 * time.Hour
 	maxSessionsPerUser = 20
 
-	// Bounds of an encoded form. Only an administrator can submit a policy.
+	// Size limits of an encoded form, in bytes. maxPolicyForm applies to administrators, because only an administrator can submit
+	// a policy.
 	maxLoginForm  = 4 << 10
 	maxForm       = 256 << 10
 	maxPolicyForm = 8 << 20
 )
 
-// sessions holds the logins of browsers. They are local to the node: a cookie that the whole cluster accepted would need a
-// key that every router has, and any router could then forge an administrator's. It is safe for concurrent use.
+// sessions holds the logins of browsers. It is safe for concurrent use.
+//
+// A session is valid only at the node that created it. A cookie that the whole cluster accepted would need a key that every
+// router has, and any router could then forge an administrator's cookie.
 type sessions struct {
-	cookie     string // the cookie's name differs by node, because browsers share cookies between the ports of a host
-	instance   string // random, and public
-	publicCSRF string // the token of forms without a session
+	cookie     string // The cookie's name, which differs by node because browsers share cookies between the ports of a host.
+	instance   string // random but not secret; the ETag of the static files
+	publicCSRF string // the CSRF token of forms that are submitted without a session
 
 	mu     sync.Mutex
 	byHash map[[sha256.Size]byte]*session // by the hash of the cookie's value
@@ -57,7 +60,8 @@ func newSessions(node string) *sessions {
 // cookieName returns the name of the session cookie.
 func (s *sessions) cookieName(r *http.Request) string { return hostCookie(r, s.cookie) }
 
-// hostCookie returns the full name of a cookie. With the prefix, other hosts of the same domain cannot set it.
+// hostCookie returns the full name of a cookie. With TLS the name has the prefix __Host-, which prevents other hosts of the same
+// domain from setting the cookie.
 func hostCookie(r *http.Request, name string) string {
 	if r.TLS != nil {
 		return "__Host-" + name
@@ -65,7 +69,8 @@ func hostCookie(r *http.Request, name string) string {
 	return name
 }
 
-// setCookie sets a cookie that scripts cannot read and that other sites cannot post with. An empty value deletes it.
+// setCookie sets a cookie that scripts cannot read, and that browsers omit from cross-site POST requests. An empty value deletes
+// the cookie.
 func setCookie(w http.ResponseWriter, r *http.Request, name, value string, lifetime time.Duration) {
 	c := &http.Cookie{
 		Name: name, Value: value, Path: "/", MaxAge: int(lifetime.Seconds()),
@@ -77,7 +82,8 @@ func setCookie(w http.ResponseWriter, r *http.Request, name, value string, lifet
 	http.SetCookie(w, c)
 }
 
-// start creates a session and returns the cookie's value. It ends the person's oldest session if there are too many.
+// start creates a session and returns the cookie's value. If the person already has maxSessionsPerUser sessions, the oldest
+// session ends.
 func (s *sessions) start(login *auth.Login, now time.Time) string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -94,8 +100,9 @@ func (s *sessions) start(login *auth.Login, now time.Time) string {
 	maps.DeleteFunc(s.byHash, func(_ [sha256.Size]byte, x *session) bool { return x == oldest || now.After(x.expires) })
 	lifetime := sessionLifetime
 	if allowed, expires := login.Lifetime(); expires {
-		// Only a new sign-on shows that the issuer still vouches for the person.
-		// A token is accepted slightly past its expiry, and its session must not end before the first page.
+		// Limit the session to the lifetime that the issuer's token allows, because only a new sign-on proves that the issuer
+		// still accepts the person. Allow at least a minute, because a token is accepted slightly past its expiry, and the
+		// session must not end before the first page loads.
 		lifetime = min(lifetime, max(allowed, time.Minute))
 	}
 	value := rand.Text()
@@ -103,12 +110,13 @@ func (s *sessions) start(login *auth.Login, now time.Time) string {
 	return value
 }
 
-// samePerson tells apart the people who share a user through an issuer.
+// samePerson reports whether a and b are the same person. Several people can sign in as the same user through an issuer.
 func samePerson(a, b auth.Actor) bool {
 	return a.User == b.User && a.Issuer == b.Issuer && a.Subject == b.Subject
 }
 
-// find returns the session of a request, or nil if it has none, or if it has expired or its credentials are revoked.
+// find returns the request's session. The result is nil if there is no session, the session has expired, or the credentials are
+// revoked.
 func (s *sessions) find(r *http.Request, now time.Time) *session {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -118,7 +126,7 @@ func (s *sessions) find(r *http.Request, now time.Time) *session {
 	return nil
 }
 
-// end ends the session of a request, if it has one.
+// end ends the request's session, if any.
 func (s *sessions) end(r *http.Request) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -136,8 +144,8 @@ func (c *console) newRequest(w http.ResponseWriter, hr *http.Request, p *page) *
 	return &request{w: w, http: hr, ctx: hr.Context(), page: p, Node: c.Node, CSRF: c.sessions.publicCSRF}
 }
 
-// withLogin returns a handler that calls serve only for a browser that has logged in or needs no login, and for a form only
-// if it has the right token.
+// withLogin returns a handler that calls serve only if the browser has logged in or the node requires no login. A submitted form
+// must also have the right CSRF token.
 func (c *console) withLogin(p *page, serve func(*request)) http.HandlerFunc {
 	return func(w http.ResponseWriter, hr *http.Request) {
 		r := c.newRequest(w, hr, p)
@@ -186,15 +194,15 @@ func (r *request) run(serve func(*request)) {
 	}
 }
 
-// readForm reads the submitted form and checks its token. It discards a form without the right one, so that a forged
-// request cannot even fill in the page.
+// readForm reads the submitted form and checks the CSRF token. A form with a wrong token is discarded, so that a forged request
+// cannot even prefill the page's fields.
 func (r *request) readForm(limit int64) error {
 	r.http.Body = http.MaxBytesReader(r.w, r.http.Body, limit)
 	if err := r.http.ParseForm(); err != nil {
 		r.http.PostForm = nil
 		return admin.Errorf(admin.ErrInvalid, "cannot read the form, so nothing was changed: %v", err)
 	}
-	r.http.Form = nil // unused; a login that waits for its turn would keep all parameters of its URL in it
+	r.http.Form = nil // Form is unused, and would keep all URL parameters in memory while a login waits to be checked.
 	if subtle.ConstantTimeCompare([]byte(r.Form("csrf")), []byte(r.CSRF)) != 1 {
 		r.http.PostForm = nil
 		return admin.Errorf(admin.ErrForbidden, "the form is from an earlier session, so nothing was changed; try again")
@@ -207,18 +215,19 @@ var loginPage = &page{path: "login"}
 // loginView is the data of login.html.
 type loginView struct {
 	Next   string // the page to show after the login
-	Issuer string // empty if there is no sign-on
-	SignOn string // the URL that begins it
+	Issuer string // empty if single sign-on is not configured
+	SignOn string // the URL that begins a sign-on
 }
 
-// renderLogin shows the login page, with the error of an attempt if there is one.
+// renderLogin shows the login page. err is the error of a failed attempt, or nil.
 func (c *console) renderLogin(r *request, next string, err error) {
 	r.Title = "Log in"
 	r.Error = err
 	view := loginView{Next: next}
 	if name, issuer := c.Guard.State().ConsoleIssuer(); issuer != nil {
 		view.Issuer = name
-		// The link leads to the callback's host, which must get the cookie.
+		// Link to the host of the callback URL, because the browser sends the attempt's cookie only to the host that set the
+		// cookie.
 		view.SignOn = strings.TrimSuffix(issuer.Console.CallbackURL, auth.ConsoleCallbackPath) + pageURL(signOnPath, "next", next)
 	}
 	r.Data = view
@@ -244,7 +253,7 @@ func (c *console) logIn(w http.ResponseWriter, hr *http.Request) {
 	c.startSession(r, login, r.Query("next"))
 }
 
-// startSession replaces the browser's session with one for a successful login, and redirects to the page next.
+// startSession replaces the browser's session with a new session for a successful login, and redirects to the page next.
 func (c *console) startSession(r *request, login *auth.Login, next string) {
 	c.sessions.end(r.http)
 	setCookie(r.w, r.http, c.sessions.cookieName(r.http), c.sessions.start(login, time.Now()), sessionLifetime)
@@ -259,7 +268,7 @@ func checkCredentials(r *request, login *auth.Login) error {
 	return login.Finish(login.Password(r.Form("user"), r.Form("password")))
 }
 
-// loginError gives the result of a login its HTTP status.
+// loginError converts the error of a login to an admin.Error with a suitable HTTP status. It returns nil for nil.
 func loginError(err error) error {
 	switch {
 	case errors.Is(err, auth.ErrBusy):
@@ -272,7 +281,7 @@ func loginError(err error) error {
 	return nil
 }
 
-// localURL returns next if it is the URL of one of the console's pages, and otherwise that of the overview.
+// localURL returns next if next is the URL of a console page, and otherwise the URL of the overview.
 func localURL(next string) string {
 	target, _, _ := strings.Cut(next, "?")
 	if slices.ContainsFunc(pages, func(p page) bool { return target == admin.PathConsole+p.path }) {

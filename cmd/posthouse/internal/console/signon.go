@@ -2,14 +2,17 @@ package console
 
 // People sign in through an issuer with the authorization code flow of OpenID Connect:
 //
-//  1. The login page links to signOnPath. It cannot be a form, whose redirect the content security policy would block.
-//  2. beginSignOn puts an attempt into a cookie, and sends the browser to the issuer.
-//  3. The issuer sends it back with a code. finishSignOn exchanges that for an ID token, and starts a session.
+//  1. The login page links to signOnPath. A form would not work, because the content security policy blocks a form's redirect to
+//     another site.
+//  2. beginSignOn stores an attempt in a cookie, and redirects the browser to the issuer.
+//  3. The issuer redirects the browser back with a code. finishSignOn exchanges the code for an ID token, and starts a session.
 //
-// The node stores nothing until the last step, so visitors cannot fill its memory. For the same reason, a person who matches
-// several users chooses one by starting again with its name. The issuer remembers the person, and asks for no password.
+// The node stores nothing until the last step, so that anonymous visitors cannot fill the node's memory. For the same reason, a
+// person who matches several users chooses a user by starting again with that user's name. The issuer remembers the person, and
+// does not ask for the password again.
 //
-// The browser comes back from another site. It sends the cookies only because they are SameSite=Lax, not Strict.
+// In step 3 the browser arrives from another site, so the cookies must be SameSite=Lax. The browser would not send Strict
+// cookies.
 
 import (
 	"context"
@@ -34,20 +37,22 @@ const (
 	attemptLifetime = 10 * time.Minute
 	maxNextBytes    = 1 << 10 // browsers drop a cookie above 4 KiB, and escaping can triple a URL
 
-	// Anyone can make the node call an issuer, so those calls are bounded.
+	// Anyone can make the node call an issuer to exchange a code, so the number and duration of the calls are bounded.
 	maxExchanges        = 8
 	maxWaitingExchanges = 64
 	exchangeTimeout     = 10 * time.Second
 )
 
-// attempt is a sign-on in progress. Its cookie needs no signature: without the verifier, nobody can finish another's attempt.
+// attempt is a sign-on in progress. The attempt's cookie needs no signature, because nobody can finish another person's attempt
+// without knowing the verifier.
 type attempt struct {
-	user     string // empty unless the person has chosen one
+	user     string // empty unless the person has chosen a user
 	next     string // the page to show afterwards
 	verifier string // the secret of PKCE (RFC 7636)
 }
 
-// The state and the nonce appear in URLs. As hashes of the verifier, they tie the code and the token to the browser that has it.
+// The state and the nonce are hashes of the verifier, because both appear in URLs. The hashes tie the code and the ID token to
+// the browser that has the verifier.
 func (a attempt) state() string { return oauth2.S256ChallengeFromVerifier("state " + a.verifier) }
 func (a attempt) nonce() string { return oauth2.S256ChallengeFromVerifier("nonce " + a.verifier) }
 
@@ -59,7 +64,8 @@ func (a attempt) save(w http.ResponseWriter, r *http.Request) {
 	setCookie(w, r, hostCookie(r, attemptCookie), values.Encode(), attemptLifetime)
 }
 
-// takeAttempt returns the attempt that a callback answers, and deletes its cookie. It returns false if the browser has none such.
+// takeAttempt returns the attempt that a callback belongs to, and deletes the attempt's cookie. The result is false if the
+// browser has no attempt that matches the callback's state.
 func takeAttempt(w http.ResponseWriter, r *http.Request) (attempt, bool) {
 	cookie, err := r.Cookie(hostCookie(r, attemptCookie))
 	if err != nil {
@@ -74,7 +80,7 @@ func takeAttempt(w http.ResponseWriter, r *http.Request) (attempt, bool) {
 	return a, true
 }
 
-// findIssuer returns the console's issuer if it is ready for a sign-on.
+// findIssuer returns the console's issuer, or an error if there is no issuer or the issuer's endpoints are not yet known.
 func (c *console) findIssuer() (*auth.Issuer, error) {
 	name, issuer := c.Guard.State().ConsoleIssuer()
 	if issuer == nil {
@@ -95,7 +101,8 @@ func oauthConfig(issuer *auth.Issuer) *oauth2.Config {
 		Endpoint:     oauth2.Endpoint{AuthURL: issuer.AuthorizationEndpoint, TokenURL: issuer.TokenEndpoint},
 	}
 	if config.ClientSecret == "" {
-		// The library would first try an empty password, for which an issuer may void the code.
+		// By default, the oauth2 library would first try HTTP basic authentication with an empty password, and an issuer may
+		// invalidate the code when that fails.
 		config.Endpoint.AuthStyle = oauth2.AuthStyleInParams
 	}
 	return config
@@ -140,7 +147,8 @@ func (c *console) finishSignOn(w http.ResponseWriter, hr *http.Request) {
 	c.startSession(r, login, a.next)
 }
 
-// checkToken checks an ID token. It waits for the cluster to fetch a new key, because the browser cannot use its code again.
+// checkToken verifies an ID token. If the signing key is unknown, checkToken retries until the cluster has fetched the key, for
+// up to exchangeTimeout. The browser could not retry, because a code works only once.
 func (a attempt) checkToken(ctx context.Context, login *auth.Login, token string) error {
 	ctx, cancel := context.WithTimeout(ctx, exchangeTimeout)
 	defer cancel()
@@ -163,7 +171,7 @@ func offerUsers(r *request, a attempt, users []string) {
 	r.render(http.StatusOK, "choose-user.html")
 }
 
-// redeemCode returns the unverified ID token for the code in a callback.
+// redeemCode exchanges the code in a callback for an ID token. The caller must verify the token.
 func (c *console) redeemCode(r *request, a attempt) (string, error) {
 	issuer, err := c.findIssuer()
 	if err != nil {
@@ -183,14 +191,15 @@ func (c *console) redeemCode(r *request, a attempt) (string, error) {
 	defer release()
 	client := &http.Client{
 		Transport: auth.IssuerTransport(issuer.CA),
-		// A redirect could carry the secret elsewhere.
+		// Follow no redirects, which could send the client secret to another host.
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 	}
 	defer client.CloseIdleConnections()
 	ctx = context.WithValue(ctx, oauth2.HTTPClient, client)
 	tokens, err := oauthConfig(issuer).Exchange(ctx, r.Query("code"), oauth2.VerifierOption(a.verifier))
 	if refusal, ok := errors.AsType[*oauth2.RetrieveError](err); ok {
-		// The visitor is anonymous, and the rest of the response could repeat the client's secret.
+		// Show only the status and the error code. The visitor is anonymous, and the rest of the response could contain the
+		// client secret.
 		return "", admin.Errorf(admin.ErrForbidden, "issuer %s refused the code (status %d, %.64q); start again, or check the console's client secret",
 			issuer.URL, refusal.Response.StatusCode, refusal.ErrorCode)
 	}

@@ -22,7 +22,7 @@ const pageSize = 50
 type subscriptionList struct {
 	admin.SearchResult
 	Pager pager
-	Stale bool // the values are from a snapshot that is no longer new
+	Stale bool // the rows come from a snapshot that is more than 5 seconds old
 }
 
 func loadSubscriptions(r *request) (any, error) { return searchSubscriptions(r, r.Query("type")) }
@@ -51,7 +51,8 @@ type sortLink struct {
 	Order     string // the value of aria-sort; empty unless the list is sorted by this column
 }
 
-// SortBy returns a heading that sorts by a key, or reverses the order if the list is already sorted by it.
+// SortBy returns a column heading that sorts the list by key. If the list is already sorted by key, the heading reverses the
+// order.
 func (r *request) SortBy(key, text string) sortLink {
 	current, reversed := cmp.Or(r.Query("sort"), "risk") == key, r.Query("reverse") != ""
 	l := sortLink{Text: text, URL: r.With("sort", key, "reverse", "", "offset", "")}
@@ -84,7 +85,7 @@ func (r *request) subscription() (admin.Subscription, error) {
 	return r.api.Subscription(r.ctx, ref)
 }
 
-// refOf identifies s even if its name is reused.
+// refOf returns a reference with the ID of s, which cannot match a later subscription with the same name.
 func refOf(s *admin.Subscription) admin.SubscriptionRef {
 	return admin.SubscriptionRef{Name: s.Name, ID: s.ID}
 }
@@ -103,7 +104,7 @@ type subscriptionPage struct {
 	LimitForm    limitForm
 	Findings     []finding
 	MayPeek      bool
-	Resumable    bool // it is paused or suspended
+	Resumable    bool // the subscription is paused or suspended
 }
 
 type dropCause struct {
@@ -121,10 +122,11 @@ type limitRow struct {
 	Value       string   // the limit in force; empty for a new subscription
 	Editable    bool     // the user may enter a value
 	Input       string   // what the user has entered
-	Choices     []string // nil unless the value is one of a list
+	Choices     []string // the allowed values; nil if the value is free text
 }
 
-// limitForm lists the limits of s, which is nil for a new subscription. It folds away those that are neither main limits nor set.
+// limitForm lists the limits of s, which is nil for a new subscription. Limits that are neither set nor in human.MainLimits go to
+// Folded, which the page collapses.
 func (r *request) limitForm(s *admin.Subscription) (form limitForm) {
 	exists := s != nil
 	var limits model.Limits
@@ -200,8 +202,8 @@ func consumers(r *request, s *admin.Subscription) (admin.Links, error) {
 	return r.api.Links(r.ctx, req)
 }
 
-// onSubscription returns an action on the subscription that the URL names. preview may be nil. A confirmation applies only to
-// the subscription that it has shown, even if another one takes its name.
+// onSubscription returns an action on the subscription that the URL names. preview may be nil. The confirmation carries the
+// subscription's ID, so the action cannot affect another subscription that takes the name after the preview.
 func onSubscription(preview func(*request, *admin.Subscription) (*confirmation, error),
 	run func(*request, *admin.Subscription) (string, error)) action {
 	a := action{run: func(r *request) (string, error) {
@@ -260,7 +262,8 @@ func previewSeek(r *request, s *admin.Subscription) (*confirmation, error) {
 			"Leaves a backlog of " + amount(result.Backlog.Messages, result.Backlog.Bytes) + ".",
 		},
 	}
-	// "latest" and a relative time move on while the user reads, and would then drop more than is shown.
+	// Submit the position as a sequence number. "latest" and a relative time would advance while the user reads the preview, and
+	// the seek would drop more messages than were shown.
 	switch {
 	case err != nil:
 	case result.Backlog.Messages == 0 && result.Skipped.Messages == 0:
@@ -271,7 +274,8 @@ func previewSeek(r *request, s *admin.Subscription) (*confirmation, error) {
 	return c, err
 }
 
-// seekTarget returns the position that a confirmation has fixed, or else the one that the user has entered.
+// seekTarget returns the position that the preview has fixed, if the form is a confirmation, or else the position that the user
+// entered.
 func seekTarget(r *request) string {
 	if r.Form("confirm") == "yes" && r.Form("position") != "" {
 		return r.Form("position")
@@ -303,7 +307,7 @@ func previewPurge(r *request, s *admin.Subscription) (*confirmation, error) {
 	}, err
 }
 
-// seq returns a field that holds the sequence number of a message. It refuses 0, which the API reads as no bound.
+// seq parses a form field that holds a sequence number. Zero is an error, because the API would read 0 as "no bound".
 func (r *request) seq(name string) (uint64, error) {
 	n, err := parseNumber(name, r.Form(name))
 	if err == nil && n == 0 {
@@ -321,7 +325,7 @@ func purge(r *request, s *admin.Subscription) (string, error) {
 	return "Dropped " + human.Plural(result.Messages, "message") + loss.AndRecoverable(result.Erased) + ".", err
 }
 
-// formLimits returns the limits in the form. An empty field leaves its limit unset.
+// formLimits returns the limits in the form. An empty field leaves the limit unset.
 func (r *request) formLimits() (limits model.Limits, err error) {
 	for _, f := range model.LimitFields() {
 		if text := strings.TrimSpace(r.Form(f.Name)); text != "" {

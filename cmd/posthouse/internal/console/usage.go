@@ -7,7 +7,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// These pages are not live, because each load lists subscriptions at meta's leader.
+// The usage pages do not reload periodically, because each load makes the meta group's leader list subscriptions.
 
 // usageList is the data of usage.html.
 type usageList struct {
@@ -33,7 +33,7 @@ func loadUsage(r *request) (any, error) {
 // accountPage is the data of account.html.
 type accountPage struct {
 	admin.Account
-	ByNode map[string][]admin.ResourceUsage // the empty name has the resources of the whole cluster
+	ByNode map[string][]admin.ResourceUsage // the key "" holds the resources of the whole cluster
 }
 
 func loadAccount(r *request) (any, error) {

@@ -13,7 +13,7 @@ import (
 
 // usersPage is the data of users.html.
 type usersPage struct {
-	Users     []admin.User // those that match the search
+	Users     []admin.User // the users that match the search
 	MoreUsers int
 	Roles     []admin.Role
 	Tokens    []admin.Token
@@ -21,7 +21,7 @@ type usersPage struct {
 	// The contents of the two forms: the entry that the URL selects for editing, or the input of a failed attempt.
 	User admin.User
 	Role admin.Role
-	// The fingerprints of the entries when their forms were filled in.
+	// The fingerprints of User and Role as loaded into the forms. See checkUnchanged.
 	UserBefore, RoleBefore string
 }
 
@@ -63,7 +63,8 @@ func loadUsers(r *request) (_ any, err error) {
 	return p, nil
 }
 
-// errStaleForm keeps a form that was open for long from restoring a permission that someone has revoked meanwhile.
+// errStaleForm refuses a form whose user or role has changed since the page was loaded. Otherwise a stale form could restore a
+// permission that someone has revoked in the meantime.
 var errStaleForm = admin.Errorf(admin.ErrConflict,
 	"nothing was saved, because someone else has changed this entry; the form now shows its current values")
 
@@ -75,7 +76,7 @@ func roleFingerprint(x admin.Role) string {
 	return fingerprint(x.Name, x.Send, x.Receive, x.Create, x.CreateQueue, x.Forward)
 }
 
-// checkUnchanged returns errStaleForm unless one of the entries has the fingerprint in the form.
+// checkUnchanged returns errStaleForm unless list returns an entry whose fingerprint equals the form's field "before".
 func checkUnchanged[T any](r *request, list func(context.Context) ([]T, error), fingerprintOf func(T) string) error {
 	all, err := list(r.ctx)
 	if err == nil && !slices.ContainsFunc(all, func(x T) bool { return fingerprintOf(x) == r.Form("before") }) {
@@ -84,7 +85,7 @@ func checkUnchanged[T any](r *request, list func(context.Context) ([]T, error), 
 	return err
 }
 
-// lines returns the lines of a field that are not empty. The result is not nil.
+// lines returns the non-empty lines of a form field. The result is never nil.
 func (r *request) lines(name string) []string {
 	lines := []string{}
 	for line := range strings.Lines(r.Form(name)) {

@@ -60,8 +60,8 @@ func (c *cluster) chooseAddresses() (err error) {
 	return nil
 }
 
-// freeAddress finds a free port on 127.0.0.1. It picks one below the kernel's ephemeral range, so that the port is very
-// likely still free when the node starts.
+// freeAddress finds a free port on 127.0.0.1. The port is below the kernel's ephemeral range, and is therefore very likely to be
+// still free when the node starts.
 func freeAddress(used map[string]bool) (string, error) {
 	for range 1000 {
 		address := fmt.Sprintf("127.0.0.1:%d", 10_000+rand.IntN(22_000))
@@ -91,8 +91,7 @@ func (c *cluster) configFile(n *child) string {
 	return b.String()
 }
 
-// start starts all nodes and waits until they are ready. If another process takes a port first, it starts over with new
-// ports.
+// start starts all nodes and waits until they are ready. If another process takes a port first, start retries with new ports.
 func (c *cluster) start(ctx context.Context) error {
 	if err := c.findBinary(); err != nil {
 		return err
@@ -111,7 +110,7 @@ func (c *cluster) start(ctx context.Context) error {
 	}
 }
 
-// portWasTaken reports whether a node has exited because its port was in use.
+// portWasTaken reports whether a node has exited because a port was in use.
 func (c *cluster) portWasTaken() bool {
 	for _, n := range c.nodes {
 		if data, _ := os.ReadFile(n.log); n.exited() && strings.Contains(string(data), syscall.EADDRINUSE.Error()) {
@@ -136,8 +135,8 @@ func (c *cluster) tryStart(ctx context.Context) error {
 	return c.waitReady(ctx)
 }
 
-// findBinary sets c.binary to this executable. `go run` deletes its executable when it exits, so a cluster that keeps
-// running gets a copy.
+// findBinary sets c.binary to this executable. `go run` deletes the executable on exit, so a cluster that keeps running gets a
+// copy.
 func (c *cluster) findBinary() (err error) {
 	if c.binary, err = os.Executable(); err != nil {
 		return err
@@ -267,7 +266,7 @@ func (c *cluster) leader(ctx context.Context, shard uint32) (*child, error) {
 
 // kill sends SIGKILL and waits for the process to exit.
 func (n *child) kill() {
-	_ = n.cmd.Process.Kill() // fails only if it has exited
+	_ = n.cmd.Process.Kill() // fails only if the process has exited
 	<-n.done
 }
 

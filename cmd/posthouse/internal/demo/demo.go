@@ -14,7 +14,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 )
 
-// The demo's address and its two subscriptions. The second has a small limit.
+// The demo's address and two subscriptions. The subscription limited keeps at most limitedMaxMessages messages.
 const (
 	address            = "demo.orders"
 	subscription       = "billing"
@@ -32,7 +32,7 @@ type demo struct {
 	ledger          *bench.Ledger
 	limitedResult   limitedResult
 	killed          *child
-	movedPublishers atomic.Int32 // those that have lost their node before their last outcome
+	movedPublishers atomic.Int32 // publishers that failed over to another node before the last outcome
 	started         time.Time
 }
 
@@ -81,7 +81,8 @@ func (d *demo) printf(format string, args ...any) { fmt.Fprintf(d.out, format+"\
 // run runs all steps. It removes the cluster afterwards, unless the run succeeds and --keep is set.
 func (d *demo) run(ctx context.Context) (err error) {
 	d.started = time.Now()
-	d.ledger = bench.NewLedger(d.messages) // no message is delivered before all are published
+	// All messages are published before any is delivered, so the ledger's window must hold them all.
+	d.ledger = bench.NewLedger(d.messages)
 	if d.cluster, err = newCluster(d.keepRunning); err != nil {
 		return err
 	}

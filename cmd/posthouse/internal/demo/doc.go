@@ -1,7 +1,7 @@
-// Package demo implements `posthouse demo`. It starts three nodes, publishes to a subscriber that is disconnected,
-// kills a leader, and checks that every accepted message is delivered exactly once and in order. With --keep, it leaves
-// the cluster running with background traffic.
+// Package demo implements `posthouse demo`. The command starts three nodes, publishes to a subscriber that is disconnected, kills
+// a leader, and checks that every accepted message is delivered exactly once and in order. With --keep, the cluster is left
+// running with background traffic.
 //
-// The demo uses Posthouse as any client would: it runs the nodes as child processes, and talks to them with go-amqp and
-// admin.Client.
+// The demo uses Posthouse as any application would: the nodes run as child processes, and the demo connects with client.Client
+// and admin.Client.
 package demo

@@ -24,8 +24,8 @@ var bodySizes = []int{64, 200, 128, 1024, 90, 300, 4096, 150, 700, 16384}
 // maxBytesFor returns a max-bytes limit that the given number of messages cannot reach.
 func maxBytesFor(messages int) int64 { return max(1<<30, int64(messages)*int64(slices.Max(bodySizes))) }
 
-// publish sends all messages from three publishers, one per node, and kills the leader of the subscription's shard
-// half-way. The publisher that loses its node continues at another.
+// publish sends all messages from three publishers, one per node, and kills the leader of the subscription's shard halfway. The
+// publisher at the killed node fails over to another node.
 func (d *demo) publish(ctx context.Context) error {
 	shard, err := d.shard(ctx)
 	if err != nil {
@@ -73,8 +73,8 @@ func (d *demo) publish(ctx context.Context) error {
 	return nil
 }
 
-// publishShare publishes messages at the node with an index, and records their outcomes in the ledger. If that node dies, the
-// client moves to another and resends. The ledger checks that this neither duplicates nor reorders messages.
+// publishShare publishes messages at the node with the given index, and records the outcomes in the ledger. If that node dies,
+// the client fails over and resends. The ledger checks that resending neither duplicates nor reorders messages.
 func (d *demo) publishShare(ctx context.Context, index, messages int, progress func(error)) error {
 	n := d.cluster.nodes[index]
 	addresses := []string{n.amqp}
@@ -108,7 +108,7 @@ func (d *demo) publishShare(ctx context.Context, index, messages int, progress f
 	return ctx.Err()
 }
 
-// connect returns a client of the nodes with the given AMQP addresses, which prefers the first. name can be empty.
+// connect returns a client for the nodes with the given AMQP addresses. The client prefers the first address. name may be empty.
 func connect(ctx context.Context, name string, addresses ...string) (*client.Client, error) {
 	urls := "amqp://" + strings.Join(addresses, ",amqp://")
 	return client.Connect(ctx, urls, &client.Options{Name: name, KeepURLOrder: true, Logger: slog.New(slog.DiscardHandler)})

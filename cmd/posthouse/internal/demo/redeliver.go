@@ -10,7 +10,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/client"
 )
 
-// redeliver passes the dropped messages of the limited subscription through its limit, while its subscriber runs.
+// redeliver recovers the messages that the limited subscription has dropped. The messages do not fit within the limit all at
+// once, so a subscriber drains the backlog while the redelivery runs.
 func (d *demo) redeliver(ctx context.Context) error {
 	d.printf("Getting the dropped messages back, as `posthouse subscription redeliver %s --follow` does", limited)
 	n := d.otherNode()
@@ -18,7 +19,7 @@ func (d *demo) redeliver(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 
-	var result atomic.Pointer[admin.Redelivery] // nil while it runs
+	var result atomic.Pointer[admin.Redelivery] // nil until the redelivery ends
 	ended := make(chan error, 1)
 	go func() {
 		req := admin.RedeliverRequest{SubscriptionRef: admin.SubscriptionRef{Name: limited}, LeaveRoom: true}
@@ -32,7 +33,7 @@ func (d *demo) redeliver(ctx context.Context) error {
 		return r != nil && uint64(len(recovered)) >= r.Redelivered
 	}
 	drainErr := drain(ctx, n, limited, complete, func(m *client.Delivery) { recovered[m.Subject] = true })
-	cancel() // without its subscriber, the redelivery would wait forever
+	cancel() // without a subscriber, the redelivery would wait forever for room
 	if err := errors.Join(drainErr, <-ended); err != nil {
 		return err
 	}

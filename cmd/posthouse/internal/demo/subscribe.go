@@ -31,7 +31,7 @@ func (d *demo) subscribe(ctx context.Context) error {
 	return c.Close()
 }
 
-// otherNode returns a running node other than the one where the subscriptions were created.
+// otherNode returns a running node other than the first node, where the subscriptions were created.
 func (d *demo) otherNode() *child {
 	alive := d.cluster.alive()
 	return alive[len(alive)-1]
@@ -58,14 +58,14 @@ func (d *demo) replay(ctx context.Context) error {
 }
 
 const (
-	// idleTime is how long no message must arrive for a backlog to count as drained.
+	// idleTime is how long drain waits for another message before the backlog counts as drained.
 	idleTime = time.Second
 	// missingTimeout replaces idleTime while messages are missing, so that a slow machine is not reported as a loss.
 	missingTimeout = 20 * time.Second
 )
 
-// drain attaches to a durable subscription at n, and acknowledges its messages until it is idle. complete reports whether all
-// expected messages have arrived.
+// drain attaches to a durable subscription at n, and acknowledges messages until none has arrived for idleTime. complete reports
+// whether all expected messages have arrived.
 func drain(ctx context.Context, n *child, name string, complete func() bool, each func(*client.Delivery)) error {
 	c, err := connect(ctx, "", n.amqp)
 	if err != nil {
@@ -97,7 +97,7 @@ func drain(ctx context.Context, n *child, name string, complete func() bool, eac
 	}
 }
 
-// limitedResult counts what the limited subscription received, and what its gap reported as dropped.
+// limitedResult counts the messages that the limited subscription received, and the drops in the subscription's gap report.
 type limitedResult struct {
 	received int
 	dropped  uint64

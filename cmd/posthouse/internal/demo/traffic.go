@@ -16,8 +16,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/client"
 )
 
-// trafficPolicy declares the queues of the background traffic. Every backlog has a small limit and drops its oldest
-// messages, so the traffic can run for days.
+// trafficPolicy declares the queues of the background traffic. Every backlog has a small limit and drops the oldest messages, so
+// the traffic can run for days.
 const trafficPolicy = `
 policies:
   - {pattern: jobs.thumbnails, type: queue, dead-letter-address: failed.thumbnails, default-max-messages: 5000}
@@ -29,7 +29,7 @@ type trafficClient struct {
 	containerID string
 	node        int // index of the preferred node
 	role        interface {
-		// run uses the client until it fails or ctx ends.
+		// run uses c until an error occurs or ctx ends.
 		run(ctx context.Context, c *client.Client) error
 	}
 }
@@ -72,7 +72,7 @@ func sensorBody(int) string {
 
 func pick(choices ...string) string { return choices[rand.IntN(len(choices))] }
 
-// nodesGoneTimeout is how long no node must accept connections before the traffic ends.
+// nodesGoneTimeout is how long all nodes must be unreachable before the traffic ends.
 const nodesGoneTimeout = 10 * time.Second
 
 // runTraffic runs trafficClients against the nodes' AMQP addresses, until ctx ends or all nodes are gone.
@@ -101,8 +101,8 @@ func listens(address string) bool {
 	return err == nil
 }
 
-// run plays the client's role until it is complete or ctx ends. It starts again after an error that a failover does not cure,
-// such as the removal of its subscription.
+// run runs t.role until the role is complete or ctx ends. After an error that a failover does not cure, such as the removal of
+// the subscription, run reconnects and starts again.
 func (t trafficClient) run(ctx context.Context, nodes []string) {
 	first := t.node % len(nodes)
 	for {
@@ -164,8 +164,8 @@ type consumer struct {
 	abandon     bool          // create the subscription and never return
 }
 
-// A slow consumer works at full speed for catchUpTime after each slowTime, so that its backlog grows again and again,
-// and has a forecast.
+// A slow consumer alternates between working slowly for slowTime and at full speed for catchUpTime. The backlog therefore grows
+// again and again, and has a forecast.
 const (
 	slowTime    = 10 * time.Minute
 	catchUpTime = 10 * time.Second
@@ -176,7 +176,7 @@ func (c consumer) run(ctx context.Context, conn *client.Client) error {
 	if c.abandon || c.noCredit {
 		_, err := conn.Subscribe(ctx, s)
 		if err == nil && c.noCredit {
-			<-ctx.Done() // a consumer grants credit only when it is read
+			<-ctx.Done() // the consumer is never read, so it grants no credit
 		}
 		return err
 	}

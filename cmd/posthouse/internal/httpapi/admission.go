@@ -21,12 +21,17 @@ const (
 	writeTimeout = time.Minute
 )
 
-// admission bounds the requests to the API and the console that run at once. Users take turns, and one user holds at
-// most half of the slots. The connection of a running request is safe from eviction. That of a waiting request is not,
-// which bounds the waiting list.
+// admission bounds the API and console requests that run at once, so that one user cannot lock out the others. Each running
+// request holds a slot. Free slots go to the waiting users round-robin, and no user may hold more than half of the slots.
+//
+// For example, with the maximum of 64 slots, a user may run 16 requests, of which 2 may be costly. All users together may run 32
+// costly requests. A request that gets no slot within requestTimeout (15 s) fails with admin.ErrLimitExceeded.
+//
+// When the node needs room for new connections, it may evict the connection of a waiting request, but not of a running request.
+// Eviction thus bounds the number of waiting requests.
 type admission struct {
 	slots       account.Slots
-	costlySlots account.Slots // a costly request takes one of these first
+	costlySlots account.Slots // a costly request needs a slot here first, and then one in slots
 	levelOf     func(user string) auth.Level
 	protect     func(context.Context) (end func())
 }
@@ -41,15 +46,15 @@ func newAdmission(cfg Config) *admission {
 	}
 }
 
-// isCostly reports whether a request may hold a large response that its caller does not read.
+// isCostly reports whether a request may produce a large response, which stays in memory if the caller does not read it.
 func (a *admission) isCostly(r *http.Request, user string) bool {
-	// A user without the role monitor is not trusted, but can still search its backlogs.
+	// A user without the role monitor is not trusted, but may still search the user's own backlogs.
 	isUntrusted := a.levelOf(user) < auth.Monitor
 	listsSubscriptions := r.Method == http.MethodGet && r.URL.Path == admin.PathSubscriptions
 	return isUntrusted || listsSubscriptions
 }
 
-// slotsOf returns the semaphores that a user's request must pass, in order.
+// slotsOf returns the semaphores that a user's request must acquire, in order.
 func (a *admission) slotsOf(r *http.Request, user string) []*account.Slots {
 	if a.isCostly(r, user) {
 		return []*account.Slots{&a.costlySlots, &a.slots}
@@ -57,16 +62,16 @@ func (a *admission) slotsOf(r *http.Request, user string) []*account.Slots {
 	return []*account.Slots{&a.slots}
 }
 
-// serve passes a user's request to next when it has a slot.
+// serve waits for a slot, and then passes the user's request to next.
 func (a *admission) serve(w http.ResponseWriter, r *http.Request, user string, next http.HandlerFunc) {
-	// The body comes first, so that an unfinished request holds no slot. Only a policy, a manifest or a form
-	// may be longer.
+	// Read the body before taking a slot, so that a caller who never finishes the request holds no slot. Only a policy, a
+	// manifest or a form may be longer than maxBody.
 	start, err := io.ReadAll(io.LimitReader(r.Body, maxBody+1))
 	if err != nil {
 		writeError(w, admin.Errorf(admin.ErrInvalid, "read the request body: %v", err))
 		return
 	}
-	r = r.WithContext(r.Context()) // a copy, because the server inspects the original's body
+	r = r.WithContext(r.Context()) // copy r, because net/http inspects the original request's Body
 	r.Body = io.NopCloser(io.MultiReader(bytes.NewReader(start), r.Body))
 
 	name := user
@@ -90,7 +95,7 @@ func (a *admission) serve(w http.ResponseWriter, r *http.Request, user string, n
 	defer endProtection()
 	timed := timedWriter{w}
 	next(timed, r)
-	timed.extend() // for the end of a stream that has been quiet
+	timed.extend() // The server has yet to write the end of the response, and the deadline may have passed while a stream was idle.
 }
 
 // admit returns a handler that passes authenticated requests through the admission.
@@ -98,14 +103,15 @@ func (a *admission) admit(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		switch r.URL.Path {
 		case admin.PathHealth, admin.PathReady, admin.PathMetrics, admin.PathWhoAmI:
-			next.ServeHTTP(w, r) // their cost is bounded, and they must work while the API is busy
+			next.ServeHTTP(w, r) // These requests have a bounded cost, and must work while the API is busy.
 		default:
 			a.serve(w, r, callerOf(r.Context()).actor.User, next.ServeHTTP)
 		}
 	})
 }
 
-// timedWriter applies writeTimeout to each write, so that a stream lasts for as long as it is read.
+// timedWriter applies writeTimeout to each write rather than to the whole response, so that a stream lasts for as long as the
+// caller keeps reading.
 type timedWriter struct{ http.ResponseWriter }
 
 func (w timedWriter) extend() {
@@ -117,5 +123,5 @@ func (w timedWriter) Write(p []byte) (int, error) {
 	return w.ResponseWriter.Write(p)
 }
 
-// Unwrap serves http.ResponseController.
+// Unwrap lets http.ResponseController reach the underlying writer.
 func (w timedWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }

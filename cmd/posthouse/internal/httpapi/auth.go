@@ -35,8 +35,8 @@ func withCaller[Request, Response any](
 	}
 }
 
-// authenticate returns a handler that passes a request to next only with valid credentials, or with none if the node
-// requires no login.
+// authenticate returns a handler that passes a request to next only if the credentials are valid. If the node requires no login,
+// a request without credentials passes too.
 func (s *server) authenticate(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		login := s.guard.LoginContext(r.Context(), auth.ViaAdmin, r.RemoteAddr)
@@ -45,10 +45,10 @@ func (s *server) authenticate(next http.Handler) http.Handler {
 			w.Header().Set("Retry-After", "2")
 			writeError(w, admin.Errorf(admin.ErrLimitExceeded, "%v", err))
 		case errors.Is(err, auth.ErrUnknownKey):
-			w.Header().Set("Retry-After", "1") // this login has caused a fetch
+			w.Header().Set("Retry-After", "1") // this login has triggered a fetch of the issuer's keys
 			writeError(w, admin.Errorf(admin.ErrUnavailable, "%v", err))
 		case errors.Is(err, auth.ErrNoState):
-			// A node that has never joined has no users, so an operator could learn the reason in no other way here.
+			// A node that has never joined a cluster has no users, so nobody can log in to ask why. Put the reason in this error.
 			writeError(w, admin.Errorf(admin.ErrUnavailable, "%s", cmp.Or(s.inspect.JoinProblem(), err.Error())))
 		case err != nil:
 			w.Header().Set("WWW-Authenticate", `Basic realm="Posthouse", charset="UTF-8"`)
@@ -101,7 +101,7 @@ func logInWithJWT(login *auth.Login, r *http.Request, user, token string) error 
 	return err
 }
 
-// authorize returns an error, and records the denial, unless the caller has the level.
+// authorize returns an error, and records the denial, unless the caller has at least the given level.
 func (s *server) authorize(ctx context.Context, level auth.Level) error {
 	c := callerOf(ctx)
 	if c.permissions.Level >= level {
@@ -123,8 +123,8 @@ func (s *server) stillAdministrator(ctx context.Context) bool {
 	return c.login.Revoked() == nil && s.guard.User(c.permissions.User).Level >= auth.Administrator
 }
 
-// audit records the result of an operation. It leaves out the successful reads of status that any monitor may do, because
-// dashboards repeat them every second. body is the request struct, or nil.
+// audit records the result of an operation in the audit log. Status reads that any monitor may do are omitted unless denied,
+// because dashboards repeat such reads every second. body is the request struct, or nil.
 func (s *server) audit(ctx context.Context, level auth.Level, body any, err error) {
 	c := callerOf(ctx)
 	attrs := []any{"request", c.request}
@@ -136,8 +136,9 @@ func (s *server) audit(ctx context.Context, level auth.Level, body any, err erro
 		s.guard.Denied(c.actor, err, attrs...)
 	case level <= auth.Monitor:
 	case c.permissions.Level < level && !c.permissions.MayBackUp():
-		// An owner has read messages that it could also consume. Recording that would let any user fill the log.
-		// redeliverOwn records the only write of an owner. The role backup is below the level too, but is recorded.
+		// The caller is below the level, so the caller is an owner who has read its own messages. Such reads are not recorded,
+		// because the owner could also consume the messages, and any user could otherwise fill the log. The only write that an
+		// owner may do is recorded by redeliverOwn. A caller with the role backup is also below the level, but is recorded.
 	case err != nil:
 		s.guard.Audit(c.actor, "admin action failed", append(attrs, "error", err.Error())...)
 	default:
@@ -145,8 +146,8 @@ func (s *server) audit(ctx context.Context, level auth.Level, body any, err erro
 	}
 }
 
-// redactedJSON returns the body fields of a request struct, with those that are tagged secret replaced.
-// It returns "" if there are none.
+// redactedJSON returns the body fields of a request struct as JSON, with the values of fields tagged "secret" replaced. The
+// result is "" if the struct has no body fields.
 func redactedJSON(body any) string {
 	var fields map[string]any
 	if encoded, err := json.Marshal(body); err != nil || json.Unmarshal(encoded, &fields) != nil || len(fields) == 0 {
@@ -158,6 +159,6 @@ func redactedJSON(body any) string {
 			fields[name] = "(redacted)"
 		}
 	}
-	encoded, _ := json.Marshal(fields) // it has just been decoded
+	encoded, _ := json.Marshal(fields) // cannot fail, because fields was just decoded from JSON
 	return string(encoded)
 }

@@ -13,11 +13,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// browserGuard keeps web pages from using an operator's browser to reach the admin listener.
+// browserGuard keeps web pages from using an operator's browser to reach the admin listener. It detects two attacks:
 //
-// A page can send a cross-site request, which the browser marks with the Origin and Sec-Fetch-Site headers. It can also
-// point its own DNS name at the node (DNS rebinding); the request is then same-origin, but its Host header is not one of
-// the node's names.
+//   - A page sends a cross-site request. The browser marks such a request with the Origin and Sec-Fetch-Site headers.
+//   - A page points its own DNS name at the node (DNS rebinding). The request is then same-origin, but the Host header is not a
+//     name of the node.
 type browserGuard struct {
 	hosts   map[string]bool // lower-case names of this node; "*" allows all
 	members func() []string // returns the current addresses of the members, whose hosts are allowed too
@@ -41,8 +41,8 @@ func hostOf(address string) string {
 	return strings.TrimSuffix(strings.ToLower((&url.URL{Host: address}).Hostname()), ".")
 }
 
-// checkHost returns an error unless the request addresses the node by an IP address or by one of its names. With TLS, the
-// certificate proves the name.
+// checkHost returns an error unless the request's Host is an IP address or a name of the node. With TLS any name is accepted,
+// because the certificate proves the name.
 func (g browserGuard) checkHost(r *http.Request) error {
 	host := hostOf(r.Host)
 	if _, err := netip.ParseAddr(host); err == nil || r.TLS != nil || g.hosts[host] || g.hosts["*"] ||
@@ -66,8 +66,9 @@ func (g browserGuard) checkRequest(r *http.Request) error {
 	return g.checkHost(r)
 }
 
-// checkWebSocket returns an error if a rebound web page may have sent the upgrade request. The WebSocket listener checks
-// Origin itself. Clients on other machines may use any name for the node.
+// checkWebSocket returns an error if a web page may have sent the upgrade request through DNS rebinding. Only connections to a
+// loopback address are checked, because clients on other machines may use any name for the node. The WebSocket listener checks
+// Origin itself.
 func (g browserGuard) checkWebSocket(r *http.Request) error {
 	if local, ok := r.Context().Value(http.LocalAddrContextKey).(*net.TCPAddr); ok && local.IP.IsLoopback() {
 		return g.checkHost(r)
@@ -75,22 +76,22 @@ func (g browserGuard) checkWebSocket(r *http.Request) error {
 	return nil
 }
 
-// checkAdmin checks a request to the admin listener, according to its path.
+// checkAdmin applies the check that suits the path of a request to the admin listener.
 func (g browserGuard) checkAdmin(r *http.Request) error {
 	switch r.URL.Path {
 	case admin.PathHealth, admin.PathReady, admin.PathMetrics:
-		return nil // These are read-only, and probes and scrapers use names that the node cannot know.
+		return nil // These paths are read-only, and probes and scrapers use names that the node cannot know.
 	case admin.PathAMQP, "/":
 		return g.checkWebSocket(r)
 	}
-	// Other sites may link to the console. They cannot read the page, and a GET changes nothing.
+	// Other sites may link to the console. That is safe, because the other site cannot read the page, and a GET changes nothing.
 	if strings.HasPrefix(r.URL.Path+"/", admin.PathConsole) && r.Method == http.MethodGet && r.Header.Get("Sec-Fetch-Dest") == "document" {
 		return g.checkHost(r)
 	}
 	return g.checkRequest(r)
 }
 
-// guarded returns a handler that passes a request to next only if check accepts it.
+// guarded returns a handler that passes a request to next only if check returns nil.
 func guarded(check func(*http.Request) error, next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if err := check(r); err != nil {

@@ -39,7 +39,8 @@ func init() {
 	original := huma.NewErrorWithContext
 	huma.NewErrorWithContext = func(ctx huma.Context, status int, message string, errs ...error) huma.StatusError {
 		if ctx == nil || ctx.Context().Value(requestKey{}) == nil {
-			// The request is for an application that uses huma too, and imports posthousetest.
+			// The request belongs to another huma API in this process: an application that imports posthousetest may use huma
+			// too.
 			return original(ctx, status, message, errs...)
 		}
 		var problems []string
@@ -50,7 +51,7 @@ func init() {
 	}
 }
 
-// describeProblem describes an invalid parameter, and quotes its documentation.
+// describeProblem describes an invalid parameter, and quotes the parameter's documentation.
 func describeProblem(op *huma.Operation, err error) string {
 	if detail, ok := errors.AsType[*huma.ErrorDetail](err); ok {
 		for _, p := range op.Parameters {

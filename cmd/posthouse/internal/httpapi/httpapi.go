@@ -1,11 +1,11 @@
-// Package httpapi serves the admin listener: the admin API, its OpenAPI document, profiles, the web console, and AMQP over
-// WebSocket. It also serves the listener for metrics and health checks.
+// Package httpapi serves the admin listener: the admin API, the OpenAPI document, profiles, the web console, and AMQP over
+// WebSocket. The package also serves the listener for metrics and health checks.
 //
-// routes.go maps each path to the role that it requires and to a method of waypoint.Admin or inspect.Service. huma derives
+// routes.go maps each path to a required role and to a method of waypoint.Admin or inspect.Service. The library huma derives
 // parameter parsing and the OpenAPI document from the types in package admin.
 //
-// To add an operation, declare its request and its client method in package admin, implement it, add a route, and run
-// make docs.
+// To add an operation, declare the request type and the client method in package admin, implement the operation, add a route, and
+// run make docs.
 package httpapi
 
 import (
@@ -46,7 +46,7 @@ const (
 	maxBody         = 64 << 10
 	maxManifestBody = 8 << 20
 
-	// These bound the body of any request by a caller who is not an administrator. They leave room for a policy of 1,000 rules.
+	// These constants bound the request body of a caller who is not an administrator. A policy of 1,000 rules still fits.
 	maxUserBody      = 256 << 10
 	maxUserBodyItems = 5000
 )
@@ -61,13 +61,14 @@ type Config struct {
 	Metrics   http.Handler // from NewScrapes
 	WebSocket http.Handler // upgrades a request to AMQP over WebSocket
 
-	// Protect keeps the connection of a request from being closed to make room for others, until end is called. At most
-	// ProtectedRequests, which is 2 or more, are protected at once.
+	// Protect keeps the request's connection from being evicted to make room for other connections, until end is called. At most
+	// ProtectedRequests requests are protected at once. ProtectedRequests must be at least 2.
 	Protect           func(request context.Context) (end func())
 	ProtectedRequests int
 }
 
-// server holds the routes of the admin listener. Each is added by route or by handle, which both require a level.
+// server holds the routes of the admin listener. Routes are added with route or handle, so that every route has a required
+// auth.Level.
 type server struct {
 	huma.API
 	mux     *http.ServeMux
@@ -136,7 +137,7 @@ func (s *server) handle(pattern string, level auth.Level, h http.HandlerFunc) {
 	})
 }
 
-// NewMetrics returns the handler of metrics.listen. It needs no login, so it must only ever read.
+// NewMetrics returns the handler of metrics.listen. That listener requires no login, so the handler must remain read-only.
 func NewMetrics(scrapes http.Handler, in *inspect.Service) http.Handler {
 	mux := http.NewServeMux()
 	mux.Handle("GET "+admin.PathMetrics, scrapes)
@@ -157,7 +158,8 @@ func NewMetrics(scrapes http.Handler, in *inspect.Service) http.Handler {
 	})
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.ContentLength != 0 {
-			// Nothing here reads a body, but the server would wait for it in order to reuse the connection.
+			// No handler here reads a body. Close the connection, because net/http would otherwise wait for the body in order to
+			// reuse the connection.
 			w.Header().Set("Connection", "close")
 			_ = http.NewResponseController(w).SetReadDeadline(time.Now())
 		}
@@ -165,8 +167,8 @@ func NewMetrics(scrapes http.Handler, in *inspect.Service) http.Handler {
 	})
 }
 
-// NewWebSocket returns the handler of amqp.websocket.listen, which passes every path to upgrade. members is as in
-// Config.
+// NewWebSocket returns the handler of amqp.websocket.listen, which passes requests for any path to upgrade. members is like
+// Config.Members.
 func NewWebSocket(cfg *config.Config, members func() []string, upgrade http.Handler) http.Handler {
 	return guarded(newBrowserGuard(cfg, members).checkWebSocket, upgrade)
 }
@@ -185,9 +187,9 @@ type operation struct {
 	id, summary, description string
 	errors                   []int // statuses besides 400, 401 and 403, which every operation can return
 	maxBody                  int64 // in bytes; 0 means the constant maxBody
-	openToBackup             bool  // the role backup may call it too
-	openToMonitors           bool  // the handler also gets monitors, and checks what they ask for
-	openToOwners             bool  // the handler also gets callers below the level; see ownerRoute
+	openToBackup             bool  // the role backup may call the operation too
+	openToMonitors           bool  // monitors also reach the handler, which must check the request
+	openToOwners             bool  // callers below the level also reach the handler; see ownerRoute
 
 	request  map[string]*huma.MediaType // set by route
 	response map[string]*huma.MediaType // overrides the schema that follows from the handler's type
@@ -205,10 +207,10 @@ func (op operation) requiredLevel(level auth.Level, caller *auth.Permissions) au
 	return level
 }
 
-// route registers a handler for a pattern such as "GET /v1/node", for callers with the given level. Request is a request
-// struct of package admin. huma parses its parameters, and route decodes the body into the fields that have JSON names.
+// route registers a handler for a pattern such as "GET /v1/node", for callers with the given level. Request is a request struct
+// of package admin. huma parses the path and query parameters, and route decodes the body into the fields that have JSON names.
 //
-// huma's own body decoding is not used, because it would refuse JSON sent under another content type, as by curl -d.
+// huma's own body decoding is not used, because huma refuses JSON that is sent with another content type, as curl -d does.
 func route[Request, Response any](api *server, pattern string, level auth.Level, op operation,
 	handle func(context.Context, Request) (Response, error)) {
 	method, path, _ := strings.Cut(pattern, " ")
@@ -268,8 +270,9 @@ func tagNames(t reflect.Type, key string) (names []string) {
 	return names
 }
 
-// checkQuery rejects parameters that are unknown to the request struct or repeated, and empty numbers. A misspelled
-// dry-run, or an unset shell variable in through, must not destroy data.
+// checkQuery rejects query parameters that are repeated or unknown to the request struct, and numeric parameters that are empty.
+// The check is strict so that a mistake cannot destroy data. For example, a misspelled dry-run would run the operation, and an
+// unset shell variable in through=$SEQ would purge the whole backlog.
 func checkQuery(r *http.Request, request reflect.Type) error {
 	known := tagNames(request, "query")
 	query, err := url.ParseQuery(r.URL.RawQuery)
@@ -282,7 +285,7 @@ func checkQuery(r *http.Request, request reflect.Type) error {
 		}
 	}
 	if query.Has("dry-run") && query.Get("dry-run") == "" {
-		query.Set("dry-run", "true") // also if the request has no such field
+		query.Set("dry-run", "true") // even if the request struct has no dry-run parameter
 	}
 	for _, f := range reflect.VisibleFields(request) {
 		switch name := f.Tag.Get("query"); {
@@ -292,7 +295,7 @@ func checkQuery(r *http.Request, request reflect.Type) error {
 		case f.Type.Kind() == reflect.Uint64:
 			return admin.Errorf(admin.ErrInvalid, "parameter %q is empty; give a number or omit it", name)
 		case r.Method == http.MethodPost:
-			// An empty filter would widen the request.
+			// An empty filter would select more than the caller intended.
 			return admin.Errorf(admin.ErrInvalid, "parameter %q is empty; give a value or omit it", name)
 		}
 	}
@@ -332,7 +335,8 @@ func readBody(ctx context.Context, limit int64) ([]byte, error) {
 	return body, nil
 }
 
-// decodeBody decodes an optional JSON body into req, whose top-level JSON names are fields.
+// decodeBody decodes an optional JSON body into req. fields lists the top-level JSON names of req, for error messages. limit is
+// in bytes.
 func decodeBody(ctx context.Context, req any, fields []string, limit int64) error {
 	isAdministrator := callerOf(ctx).permissions.Level >= auth.Administrator
 	if !isAdministrator {

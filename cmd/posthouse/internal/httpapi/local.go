@@ -10,7 +10,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// localClient implements console.Config.Client. Its requests skip only the authentication, and cannot stream.
+// localClient implements console.Config.Client. The client's requests skip authentication, but are authorized and audited as
+// usual. Responses are buffered, so the client cannot stream.
 func (s *server) localClient(login *auth.Login, remote string) *admin.Client {
 	return &admin.Client{URL: "http://localhost", HTTPClient: &http.Client{Transport: localTransport{s, login, remote}}}
 }

@@ -36,7 +36,7 @@ func newDocument() *huma.OpenAPI {
 			return "Error"
 		}
 		if t == humaError {
-			return "HumaError" // an application may have given huma a type with the name of one of ours
+			return "HumaError" // An application may have given huma an error type with the same name as a Posthouse type.
 		}
 		return huma.DefaultSchemaNamer(t, hint)
 	}
@@ -60,7 +60,7 @@ func finishDocument(doc *huma.OpenAPI) {
 	schemas := doc.Components.Schemas
 	schemas.Schema(reflect.TypeFor[admin.Event](), true, "")
 	schemas.Map()["Limits"] = limitsSchema()
-	// huma registers its own error types, which no operation returns.
+	// Remove the error types that huma registers, because no operation returns these types.
 	delete(schemas.Map(), "HumaError")
 	delete(schemas.Map(), "ErrorDetail")
 	for name, s := range schemas.Map() {

@@ -10,8 +10,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// ownerRoute is like route for an operation on subscriptions. all serves the callers that have the level. own
-// serves any other user, and sees only that user's subscriptions and queues.
+// ownerRoute is like route, for an operation on subscriptions that owners may also call. It takes two handlers. The first, all,
+// serves callers that have the level. The second, own, serves any other user, and sees only that user's subscriptions and queues.
 func ownerRoute[Request, Response any](api *server, pattern string, level auth.Level, op operation,
 	all func(context.Context, Request) (Response, error), own func(waypoint.OwnerView, context.Context, Request) (Response, error)) {
 	op.openToOwners = true
@@ -30,8 +30,9 @@ func ownerRoute[Request, Response any](api *server, pattern string, level auth.L
 	})
 }
 
-// redeliverOwn is OwnerView.Redeliver with a record in the audit log. Any user can cause such records, so their rate is
-// limited, and waiting for room must not use it up. Other empty pages are logged, because a retry inside them may have had an effect.
+// redeliverOwn calls OwnerView.Redeliver and writes an audit record. Such records are rate-limited, because any user can cause
+// them. A request that only found the backlog full is not recorded, so that polling for room does not use up the rate limit.
+// Other empty pages are recorded, because an internal retry may hide an earlier attempt that took effect.
 func (s *server) redeliverOwn(view waypoint.OwnerView, ctx context.Context, req admin.RedeliverRequest) (admin.RedeliverPage, error) {
 	page, err := view.Redeliver(ctx, req)
 	foundNoRoom := page.Full != "" && page.Messages == 0
@@ -40,7 +41,7 @@ func (s *server) redeliverOwn(view waypoint.OwnerView, ctx context.Context, req 
 	case err == nil:
 		s.guard.Note(c.actor, "owner action", "request", c.request, "messages", page.Messages)
 	case errors.Is(err, admin.ErrUnavailable):
-		// It may have taken effect.
+		// The redelivery may have taken effect.
 		s.guard.Note(c.actor, "owner action failed", "request", c.request, "error", err.Error())
 	}
 	return page, err

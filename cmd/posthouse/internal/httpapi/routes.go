@@ -318,7 +318,7 @@ func (s *server) streamFrames(ctx huma.Context, batches iter.Seq[[]admin.Frame])
 			return
 		}
 		for _, f := range frames {
-			_ = encoder.Encode(f) // Flush reports a client that has gone
+			_ = encoder.Encode(f) // the Flush below detects a client that has gone
 		}
 		if controller.Flush() != nil {
 			return

@@ -29,7 +29,7 @@ func addBackupRoutes(api *server, a *waypoint.Admin, in *inspect.Service) {
 	})
 }
 
-// streamBackup sends a backup, for as long as the caller may create one.
+// streamBackup sends a backup. The stream is aborted if the caller loses the permission to create backups.
 func (s *server) streamBackup(hctx huma.Context, b *waypoint.Backup) {
 	_, w := humago.Unwrap(hctx)
 	w.Header().Set("Content-Type", backupContentType)

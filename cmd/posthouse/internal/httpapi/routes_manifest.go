@@ -11,9 +11,9 @@ import (
 
 func addManifestRoutes(api *server, a *waypoint.Admin) {
 	schemas := api.OpenAPI().Components.Schemas
-	// A policy has a JSON form of its own, which its Go type does not show.
+	// A policy has a custom JSON form, which huma cannot derive from the Go type.
 	schemas.RegisterTypeAlias(reflect.TypeFor[admin.PolicyDocument](), reflect.TypeFor[map[string]any]())
-	// These two have the same body, and would get the same name.
+	// These two types have the same body, and huma would give both schemas the same name.
 	schemas.RegisterTypeAlias(reflect.TypeFor[admin.CreateSubscriptionRequest](), reflect.TypeFor[createSubscriptionRequest]())
 
 	route(api, "GET "+admin.PathManifest, auth.Administrator, operation{
@@ -38,7 +38,7 @@ func addManifestRoutes(api *server, a *waypoint.Admin) {
 		if !isAdministrator {
 			result.Effect.UnknownUsers = nil // only an administrator may learn which users exist
 		}
-		// The audit log omits the request's manifest, because it has secrets.
+		// The request's audit record omits the manifest, which contains secrets. Record each change instead.
 		for _, c := range result.Changes {
 			if !req.DryRun && c.Action != admin.ActionUnchanged {
 				api.guard.Audit(caller.actor, "manifest change", "change", redactedJSON(c))

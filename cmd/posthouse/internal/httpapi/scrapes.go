@@ -15,29 +15,34 @@ import (
 )
 
 const (
-	// maxPageBytes bounds the compressed pages that scrapers are still reading, apart from the newest two.
+	// maxPageBytes bounds the total size of all compressed pages that scrapers are still reading. The newest two pages count
+	// toward the total but are never evicted, so the total exceeds maxPageBytes if those two alone are larger.
 	maxPageBytes = 4 << 20
 	maxCooldown  = 500 * time.Millisecond
 )
 
 // scrapes serves the metrics to any number of callers, with bounded memory and CPU time.
 //
-// One page is rendered at a time, and serves all requests that arrived before it was begun. So no caller gets values
-// from before its request. Sending holds nothing but the compressed page. When pages take too much memory, the readers
-// of the oldest are disconnected.
+// Only one page is rendered at a time. A page serves all requests that arrived before the rendering began, so callers share the
+// work but never get values from before their request. While a response is being sent, only the compressed page stays in memory.
 //
-// A limit on concurrent scrapes was rejected: callers need no login, and a few that do not read would use it up.
+// Slow readers can keep old pages in memory. When the pages exceed maxPageBytes (4 MiB), the oldest page is evicted and its
+// readers are disconnected. For example, with pages of 1 MiB the fifth page evicts the first. With pages of 3 MiB, only the
+// newest two remain.
+//
+// A limit on concurrent scrapes was rejected, because callers need no login, and a few callers that never read would use up the
+// limit.
 type scrapes struct {
 	metrics prometheus.Gatherer
 
-	// rendering has one slot, which guards the next two fields. It is not a sync.Mutex, because its holder may wait for a long
-	// time, and virtual time in the simulation stands still while a goroutine waits for a mutex.
+	// rendering is a lock with one slot, which guards latest and cooldownUntil. A sync.Mutex would not work, because the holder
+	// may sleep, and virtual time in the simulation stands still while a goroutine waits for a mutex.
 	rendering     chan struct{}
 	latest        *metricsPage
 	cooldownUntil time.Time
 
 	mu      sync.Mutex
-	readers map[*metricsPage]int // of the pages that are being sent
+	readers map[*metricsPage]int // the number of readers of each page that is being sent
 }
 
 type metricsPage struct {
@@ -82,13 +87,15 @@ func (s *scrapes) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// open returns a page that was begun after the call, and counts the caller as its reader.
+// open returns a page whose rendering began after the call, and counts the caller as a reader. The caller must pass the page to
+// close.
 func (s *scrapes) open() *metricsPage {
 	arrived := time.Now()
 	s.rendering <- struct{}{}
 	defer func() { <-s.rendering }()
 	if s.latest == nil || !s.latest.begun.After(arrived) {
-		// Resting for as long as the last page took leaves half of the core to other work.
+		// The cooldown lasts as long as the previous rendering took, up to maxCooldown, which leaves half of the core for other
+		// work.
 		time.Sleep(time.Until(s.cooldownUntil))
 		page := &metricsPage{begun: time.Now()}
 		page.gzipped, page.err = s.render()

@@ -38,7 +38,7 @@ func Rate(v float64) string {
 	return strconv.FormatFloat(v, 'g', 3, 64)
 }
 
-// Age formats a duration with a precision that suits its size.
+// Age formats a duration. The longer the duration, the lower the precision.
 func Age(d time.Duration) string {
 	switch {
 	case d < time.Second:
@@ -51,7 +51,7 @@ func Age(d time.Duration) string {
 	return fmt.Sprintf("%dd", int(d.Hours()/24))
 }
 
-// Duration formats a duration with its two largest units, as in "3h 20m".
+// Duration formats a duration with the two largest units, as in "3h 20m".
 func Duration(d time.Duration) string {
 	s := int64(max(d, 0).Round(time.Second).Seconds())
 	units := []struct {
@@ -80,7 +80,7 @@ func Limit(unit model.Unit, n uint64) string {
 	return unit.Format(n)
 }
 
-// LimitOf is like Limit for any field of model.Limits, including those that can be off.
+// LimitOf is like Limit for any field of model.Limits, including the fields that can be model.Off.
 func LimitOf(f model.LimitField, n uint64) string {
 	if f.HasOff && model.Bound(n) <= model.Off {
 		return f.Keyword()
@@ -88,8 +88,8 @@ func LimitOf(f model.LimitField, n uint64) string {
 	return Limit(f.Unit, n)
 }
 
-// Escape escapes control and formatting characters, so that text which a client chose cannot corrupt a terminal or
-// reorder the text around it.
+// Escape escapes control and formatting characters, so that text from a client cannot corrupt a terminal or reorder the
+// surrounding text.
 func Escape(s string) string {
 	if utf8.ValidString(s) && strings.IndexFunc(s, func(r rune) bool { return !unicode.IsPrint(r) }) < 0 {
 		return s
@@ -98,7 +98,8 @@ func Escape(s string) string {
 	return quoted[1 : len(quoted)-1]
 }
 
-// Name is like Escape, but quotes a name that begins or ends with a space, which would look like another name.
+// Name is like Escape, but quotes a name that begins or ends with a space. Without quotes, such a name would look like a
+// different name.
 func Name(s string) string {
 	if strings.TrimSpace(s) != s {
 		return strconv.Quote(s)
@@ -123,7 +124,8 @@ func EscapeLines(s string) string {
 // ControlsTerminal reports whether r is an invisible character other than a space, newline or tab.
 func ControlsTerminal(r rune) bool { return !unicode.IsGraphic(r) && r != '\n' && r != '\t' }
 
-// Namespace is Escape for a namespace. It names the empty one, which all addresses share with namespace-depth: 0.
+// Namespace is like Escape for a namespace. The empty namespace, which all addresses share with namespace-depth: 0, is shown as
+// "(root)".
 func Namespace(namespace string) string {
 	if namespace == "" {
 		return "(root)"

@@ -8,17 +8,17 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// MainLimits names the limits that every user must know. The others appear only if they are set, or on request.
+// MainLimits names the limits that every user must know. Other limits are shown only if set, or on request.
 var MainLimits = []string{"max-messages", "max-bytes", "max-age", "overflow"}
 
-// NamedLimit is one of the limits in force, with its formatted value.
+// NamedLimit is a limit in force, with the value formatted for display.
 type NamedLimit struct {
 	Name, Usage, Value string
-	IsMain             bool // it is one of MainLimits
-	IsSet              bool // an operator, a client or the policy has changed it from the built-in default
+	IsMain             bool // the limit is in MainLimits
+	IsSet              bool // an operator, a client or the policy has changed the built-in default
 }
 
-// Limits lists all limits in force, the main ones first.
+// Limits lists all limits in force, starting with MainLimits.
 func Limits(l model.Limits) []NamedLimit {
 	var main, others []NamedLimit
 	for _, f := range model.LimitFields() {
@@ -40,7 +40,7 @@ func Limits(l model.Limits) []NamedLimit {
 // LimitChanges lists the limits that differ.
 func LimitChanges(before, after model.Limits) (changes []admin.FieldChange) {
 	for _, f := range model.LimitFields() {
-		// The numbers are compared, because two sizes can have the same rounded text.
+		// Compare the numbers, because two different sizes can round to the same text.
 		if from, to := *f.At(&before), *f.At(&after); from != to {
 			changes = append(changes, admin.FieldChange{Name: f.Name, From: LimitOf(f, from), To: LimitOf(f, to)})
 		}
@@ -51,7 +51,7 @@ func LimitChanges(before, after model.Limits) (changes []admin.FieldChange) {
 	return changes
 }
 
-// LimitState describes a backlog by its first blocked reason. It returns "" unless the backlog is at a limit.
+// LimitState describes the state of a backlog, given the first blocked reason. The result is "" unless the backlog is at a limit.
 func LimitState(reason string) string {
 	return limitStates[reason]
 }

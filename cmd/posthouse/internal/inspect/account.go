@@ -11,9 +11,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Account returns what a user holds in the cluster and at each node.
+// Account returns a user's resource usage in the cluster and at each node.
 func (s *Service) Account(ctx context.Context, cluster *waypoint.Admin, ref admin.NameRef) (admin.Account, error) {
-	// Any user may ask for its own account. Concurrent calls share one result, so that it cannot multiply the work.
+	// Every user may request their own account, and each request queries all nodes. Concurrent calls share one result, so that a
+	// user cannot multiply that work.
 	result, err, _ := s.accounts.Do(ref.Name, func() (any, error) {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 3*queryTimeout)
 		defer cancel()
@@ -33,7 +34,7 @@ func (s *Service) addNodeUsage(ctx context.Context, held *admin.Account) {
 	slices.SortStableFunc(held.Usage, func(a, b admin.ResourceUsage) int { return cmp.Compare(a.Node, b.Node) })
 }
 
-// localUsage returns what a user holds at this node. It returns nothing if the user has never connected here.
+// localUsage returns a user's resource usage at this node, or nothing if the user has never connected here.
 func (s *Service) localUsage(_ context.Context, user string) (rows []admin.ResourceUsage, _ error) {
 	for _, u := range s.router.Usage() {
 		if u.User == user {

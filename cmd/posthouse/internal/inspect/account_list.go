@@ -12,7 +12,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// accountTable sums up what each user holds.
+// accountTable sums up the resource usage of each user, by user name.
 type accountTable map[string]admin.AccountSummary
 
 func (t accountTable) add(parts ...admin.AccountSummary) {
@@ -35,7 +35,7 @@ func (t accountTable) fullestFirst() []admin.AccountSummary {
 	return rows
 }
 
-// Accounts summarizes what each user holds in the cluster and at the nodes.
+// Accounts summarizes each user's resource usage in the cluster and at the nodes.
 func (s *Service) Accounts(ctx context.Context, cluster *waypoint.Admin) (list admin.AccountList) {
 	table := accountTable{}
 	awaitOwners := readCluster(ctx, cluster.Accounts)

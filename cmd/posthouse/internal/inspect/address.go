@@ -11,7 +11,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Address returns who uses an address at all nodes.
+// Address returns the publishers, receivers, and unrouted or refused messages of an address, from all nodes.
 func (s *Service) Address(ctx context.Context, cluster *waypoint.Admin, ref admin.AddressRef) (out admin.Address, err error) {
 	address := router.ListedAddress(model.CanonicalQueue(ref.Address))
 	if address == "" {
@@ -52,8 +52,8 @@ func hasTruncatedLists(a *admin.Address) bool {
 	return lacksLinks || len(a.Backlogs) < a.Subscriptions || unrouted < a.Unrouted
 }
 
-// receiversOf returns a function that reports whether a receiver of source counts as a receiver of address. Nothing is
-// published to a pattern, so a pattern has only its own receivers.
+// receiversOf returns a function that reports whether a receiver that subscribes to source counts as a receiver of address. If
+// address is itself a pattern, only the receivers of exactly that pattern count, because nothing is published to a pattern.
 func (s *Service) receiversOf(address string) func(source string) bool {
 	reachesPatterns := !model.IsPattern(address) && s.router.ReachesPatterns(address)
 	return func(source string) bool {
@@ -61,7 +61,7 @@ func (s *Service) receiversOf(address string) func(source string) bool {
 	}
 }
 
-// localAddress returns this node's part of an address.
+// localAddress returns this node's contribution to the result of Address.
 func (s *Service) localAddress(ctx context.Context, address string) (out admin.Address, err error) {
 	addLink := func(links []admin.Link, use router.AddressUse) []admin.Link {
 		if len(links) == admin.MaxAddressRows {
@@ -100,10 +100,11 @@ func (s *Service) Refusals(ctx context.Context, source string) (all []admin.Refu
 	return all
 }
 
-// localRefusals returns this node's refusals of messages that a receiver of source, which may be a pattern, would have got.
+// localRefusals lists the messages that this node has refused, and that a receiver of source would otherwise have received.
+// source may be a pattern.
 func (s *Service) localRefusals(_ context.Context, source string) (rows []admin.Refusal, _ error) {
 	for _, entry := range s.router.Refused() {
-		// An anonymous link's message may have had no valid address.
+		// Address is empty if a message on an anonymous link had no valid address.
 		if entry.Address != "" && s.receiversOf(entry.Address)(source) {
 			rows = append(rows, admin.Refusal{UnroutedSource: s.sourceView(entry), Address: entry.Address, Error: truncate(entry.Reason)})
 		}

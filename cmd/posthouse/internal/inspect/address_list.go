@@ -12,11 +12,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// No node has a list of all addresses. Each derives its part from its links and its log of unrouted messages, and the cluster
-// adds the subscriptions. The nodes apply the search themselves, so a search finds what a truncated list leaves out.
+// No node has a list of all addresses, so Addresses merges partial lists. Each node derives a list from its links and its log of
+// unrouted messages, and the cluster's subscriptions add further addresses. Each node applies the search before truncating the
+// list, so a narrower search finds addresses that a truncated list omits.
 
-// maxMergedAddresses bounds the addresses that one listing takes from the nodes. Beyond half of it, only those with unrouted
-// messages are added, so that a user with many links cannot hide them.
+// maxMergedAddresses bounds the addresses that one listing takes from the nodes. The second half of this capacity is reserved for
+// addresses with unrouted messages, so that a user with many links cannot crowd those addresses out.
 const maxMergedAddresses = 50_000
 
 // addressTable sums up the counts of each address.
@@ -48,7 +49,7 @@ func addCounts(sum *admin.AddressSummary, part admin.AddressSummary) {
 	}
 }
 
-// addressSearch is the request of opLocalAddresses: lower-case words that an address must all contain.
+// addressSearch is the request of opLocalAddresses. An address matches if it contains all of the lower-case words.
 type addressSearch []string
 
 func (words addressSearch) matches(address string) bool {
@@ -95,7 +96,7 @@ func (s *Service) Addresses(ctx context.Context, cluster *waypoint.Admin, req ad
 	return list
 }
 
-// addPatternReceivers adds to each row the subscribers and subscriptions of the patterns in table that match it.
+// addPatternReceivers adds to each row the subscribers and subscriptions of the patterns in table that match the row's address.
 func (s *Service) addPatternReceivers(rows []admin.AddressSummary, table addressTable) {
 	var patterns model.PatternMap[admin.AddressSummary]
 	for address, row := range table {
@@ -116,8 +117,8 @@ func (s *Service) addPatternReceivers(rows []admin.AddressSummary, table address
 	}
 }
 
-// localAddresses returns this node's addresses that match the search, followed by its other patterns, which may cover an
-// address that another node has found.
+// localAddresses returns this node's addresses that match the search, followed by the node's remaining patterns. The patterns are
+// included because they may match an address that another node has found.
 func (s *Service) localAddresses(_ context.Context, search addressSearch) (boundedList[admin.AddressSummary], error) {
 	table := addressTable{}
 	for use := range s.router.AddressUses {
@@ -134,7 +135,8 @@ func (s *Service) localAddresses(_ context.Context, search addressSearch) (bound
 	}
 	var matches, patterns []admin.AddressSummary
 	for _, row := range slices.SortedFunc(maps.Values(table), mostUnroutedFirst) {
-		// This precedes the search, which could otherwise guess what truncate conceals.
+		// Truncate before matching. Otherwise a caller could use repeated searches to guess the hidden part of a temporary
+		// address.
 		row.Address = truncate(row.Address)
 		if search.matches(row.Address) {
 			matches = append(matches, row)

@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Brokers returns the brokers and rules as this member knows them, with the bridges of all reachable nodes.
+// Brokers returns this member's view of the brokers and rules, with the bridges of all reachable nodes.
 func (s *Service) Brokers(ctx context.Context) (admin.BrokerList, error) {
 	if !s.cfg.Node.Waypoint {
 		return admin.BrokerList{}, admin.Errorf(admin.ErrInvalid, "node %s does not know the brokers; ask a cluster member", s.name)

@@ -12,16 +12,16 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// The cluster has one list of conditions (G18). The CLI, the console, the support bundle and the metric show it, and judge
-// nothing themselves. A member compiles it from:
+// The cluster has one list of conditions (G18). The CLI, the console, the support bundle and the metric only display the list,
+// and never assess the cluster themselves. A member compiles the list from:
 //
-//   - its own view of the Raft groups and disks (waypoint.DescribeCluster), which needs no other node;
-//   - the report of each member, with what only that member knows;
+//   - the member's own view of the Raft groups and disks (Waypoint.DescribeClusterWithRouters), which needs no other node;
+//   - a memberReport from each member, with the conditions that only the reporting member knows;
 //   - the broker rules.
 //
-// Package admin has the severity of each kind, and derives the verdict.
+// Package admin defines the severity of each kind of condition, and derives the cluster's health from the list.
 
-// memberReport is a member's status, and the conditions that only it knows.
+// memberReport is a member's status, with the conditions that only that member knows.
 type memberReport struct {
 	Status     admin.Node
 	Conditions []admin.Condition
@@ -44,7 +44,7 @@ func (s *Service) localReport(context.Context, none) (memberReport, error) {
 	return r, nil
 }
 
-// addDetails completes this member's view of the cluster.
+// addDetails adds each member's status and conditions, and the warnings about broker rules, to this member's view of the cluster.
 func (s *Service) addDetails(ctx context.Context, c *admin.Cluster) {
 	ctx, cancel := context.WithTimeout(ctx, detailsTimeout)
 	defer cancel()
@@ -64,14 +64,14 @@ func (s *Service) addDetails(ctx context.Context, c *admin.Cluster) {
 	rules := s.ruleWarnings(ctx)
 	wg.Wait()
 	subtractUnresponsiveVoters(c)
-	if !c.Degraded { // otherwise the members would repeat the cause
+	if !c.Degraded { // In a degraded cluster, the readiness conditions would only repeat the cause.
 		c.AddConditions(readinessConditions(c.Nodes)...)
 	}
 	c.AddConditions(slices.Concat(slices.Concat(reported...), rules, memoryWarnings(c.Nodes))...)
 }
 
-// readinessConditions describes the members that do not respond, or are not ready. Their status is current, whereas the
-// replicas of a member that has just stopped seem live for another second.
+// readinessConditions describes the members that do not respond or are not ready. Member.Status is current, so it reveals a
+// member that has just stopped, whereas that member's replicas seem live for another second.
 func readinessConditions(members []admin.Member) (conditions []admin.Condition) {
 	for _, m := range members {
 		var c admin.Condition
@@ -89,7 +89,8 @@ func readinessConditions(members []admin.Member) (conditions []admin.Condition) 
 	return conditions
 }
 
-// subtractUnresponsiveVoters lowers the failures tolerated by the voters whose members have not responded.
+// subtractUnresponsiveVoters lowers FailuresTolerated, for each group and for the cluster, by counting members that have not
+// responded as failed. For example, a group with 5 voters, of which 1 has not responded, tolerates at most 1 more failure.
 func subtractUnresponsiveVoters(c *admin.Cluster) {
 	for i, g := range c.Groups {
 		spare := (len(g.Voters) - 1) / 2
@@ -106,9 +107,9 @@ func subtractUnresponsiveVoters(c *admin.Cluster) {
 // ruleWarnings describes the broker rules that do not move messages.
 func (s *Service) ruleWarnings(ctx context.Context) (warnings []admin.Condition) {
 	if len(s.cfg.Waypoint.Brokers().Rules) == 0 {
-		return nil // spare the queries
+		return nil // avoid querying the nodes
 	}
-	list, _ := s.Brokers(ctx) // it fails only on a node that is not a member
+	list, _ := s.Brokers(ctx) // fails only on a node that is not a member
 	for i := range list.Rules {
 		if problem := list.Rules[i].Problem(); problem != "" {
 			warnings = append(warnings, admin.RuleStalled.Newf("%s", problem))
@@ -117,8 +118,9 @@ func (s *Service) ruleWarnings(ctx context.Context) (warnings []admin.Condition)
 	return warnings
 }
 
-// memoryWarnings names the members that have much less memory than the largest. A leader admits subscriptions by its own
-// budgets, and every replica has to hold them. Machines of one type differ slightly, which is harmless.
+// memoryWarnings warns about each member whose memory limit is less than 80% of the largest limit. A leader admits subscriptions
+// according to its own memory budgets, but every replica has to hold those subscriptions. The margin allows for harmless
+// differences between machines of the same type.
 func memoryWarnings(members []admin.Member) (warnings []admin.Condition) {
 	var largest int64
 	for _, m := range members {
@@ -140,8 +142,8 @@ func memoryWarnings(members []admin.Member) (warnings []admin.Condition) {
 var conditionsDesc = prometheus.NewDesc("posthouse_cluster_conditions",
 	"Number of conditions that `posthouse cluster status` shows at this member, by kind.", []string{"kind", "severity"}, nil)
 
-// ConditionMetric returns the collector of the list of conditions. Only a member may register it. Each scrape queries the
-// other members.
+// ConditionMetric returns a collector that counts the cluster's conditions by kind. Only a member may register the collector.
+// Each scrape queries the other members.
 func (s *Service) ConditionMetric() prometheus.Collector { return conditionMetric{s} }
 
 type conditionMetric struct{ s *Service }
@@ -151,7 +153,7 @@ func (conditionMetric) Describe(ch chan<- *prometheus.Desc) { ch <- conditionsDe
 
 // Collect implements prometheus.Collector.
 func (m conditionMetric) Collect(ch chan<- prometheus.Metric) {
-	c, _ := m.s.localCluster(m.s.ctx, clusterQuery{Details: true}) // it cannot fail
+	c, _ := m.s.localCluster(m.s.ctx, clusterQuery{Details: true}) // cannot fail
 	counts := map[admin.ConditionKind]float64{}
 	for _, condition := range c.Conditions {
 		counts[condition.Kind]++

@@ -21,14 +21,15 @@ import (
 const (
 	// maxCloseReason bounds the reason of a forced close, which must fit in the smallest frame that a client can accept.
 	maxCloseReason = 256
-	// maxClientString bounds the strings in responses that a client chose, which can be as long as its frames.
+	// maxClientString bounds each client-chosen string in a response, in bytes. Such a string could otherwise be as long as a
+	// frame.
 	maxClientString = 1024
 )
 
 // pageQuery is the request of opConnections and opLinks.
 type pageQuery struct {
 	Filter     router.Filter
-	From       router.LinkPosition // for connections, only its Connection counts
+	From       router.LinkPosition // opConnections uses only From.Connection
 	Connection uint64              // if not 0, list only the links of this connection
 	Limit      int
 }
@@ -59,8 +60,8 @@ func (s *Service) Links(ctx context.Context, req admin.ListLinksRequest) (out ad
 	return out, err
 }
 
-// listAll queries the nodes in the order of their names until the page is full. The token next names a node and a position
-// on it, so any node can serve the next page. q holds the filters that req lacks.
+// listAll queries the nodes in name order until the page is full. The returned token next names a node and a position on that
+// node, so any node can serve the next page. q holds the filters that req lacks.
 func listAll[T any](ctx context.Context, s *Service, op string, req admin.ListConnectionsRequest, q pageQuery) (
 	items []T, next string, unreachable []admin.Unreachable, err error) {
 	q.Filter.User, q.Filter.Address = req.User, model.CanonicalList(req.Address)
@@ -173,7 +174,7 @@ type closeQuery struct {
 	Reason string
 }
 
-// CloseConnection closes a connection and returns its last state.
+// CloseConnection closes a connection and returns the connection's last state.
 func (s *Service) CloseConnection(ctx context.Context, req admin.CloseConnectionRequest) (c admin.Connection, err error) {
 	if err := s.checkNode(req.Node); err != nil {
 		return c, err
@@ -275,11 +276,11 @@ func (s *Service) linkView(i *router.LinkInfo) admin.Link {
 	return l
 }
 
-// temporaryName matches a temporary address, and captures it up to the sixth character of its random part.
+// temporaryName matches a temporary address. The capture group ends after the sixth character of the random part.
 var temporaryName = regexp.MustCompile(`(_temp/[^/]+/[a-z2-7]{6})[a-z2-7]+`)
 
-// truncate shortens a client's text. It also shortens the temporary addresses in it, because any user who knows one in full
-// may send to it.
+// truncate shortens a client's text to maxClientString bytes. It also hides the end of each temporary address in the text,
+// because any user who knows the full address may send to that address.
 func truncate(s string) string {
 	s = temporaryName.ReplaceAllString(s, "$1...")
 	if len(s) <= maxClientString {

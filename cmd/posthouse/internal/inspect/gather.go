@@ -14,8 +14,9 @@ import (
 const (
 	// maxNodeQueries bounds the nodes that one operation queries at once. A network can have thousands of edges.
 	maxNodeQueries = 16
-	// slowQuery is how long a query counts against maxNodeQueries. Otherwise a few dozen frozen edges would use up the
-	// operation's time, and the nodes after them would be reported as unreachable. queryTimeout limits the slow ones to 128.
+	// slowQuery (500 ms) is how long a query counts against maxNodeQueries. After that, the query continues but the next query
+	// may start. Otherwise a few dozen frozen edges would use up the operation's time, and the remaining nodes would be reported
+	// as unreachable. A query ends after queryTimeout (4 s), so at most 8 * 16 = 128 slow queries run at once.
 	slowQuery = queryTimeout / 8
 )
 
@@ -36,7 +37,7 @@ func callAll[Response any](ctx context.Context, s *Service, op string, req any, 
 	return unreachable
 }
 
-// queryEach calls query for each node concurrently, and returns when all calls have.
+// queryEach calls query for each node concurrently, within the bounds of maxNodeQueries and slowQuery, and waits for all calls.
 func queryEach(nodes []string, query func(node string)) {
 	slots := make(chan struct{}, maxNodeQueries)
 	var queries sync.WaitGroup
@@ -53,8 +54,9 @@ func queryEach(nodes []string, query func(node string)) {
 	queries.Wait()
 }
 
-// readCluster starts to read stored state, so that a node that hangs delays an operation only once. wait returns the rows, or
-// the text of the error: what the nodes know is useful without a quorum too.
+// readCluster starts to read stored state in the background. The read overlaps with the caller's queries to the nodes, so a hung
+// node delays the operation only once. wait returns the rows, or the text of the error. The error does not fail the operation,
+// because the nodes' responses are useful even without a quorum.
 func readCluster[Row any](ctx context.Context, read func(context.Context) ([]Row, error)) (wait func() ([]Row, string)) {
 	wait = sync.OnceValues(func() ([]Row, string) {
 		ctx, cancel := context.WithTimeout(ctx, queryTimeout)
@@ -69,20 +71,21 @@ func readCluster[Row any](ctx context.Context, read func(context.Context) ([]Row
 	return wait
 }
 
-// maxListBytes bounds one list in a response between nodes. Three of them fit into a packet.
+// maxListBytes bounds one list in a response between nodes. Three such lists fit into a packet of 4 MiB.
 const maxListBytes = 1 << 20
 
-// boundedList is a response that may lack its last rows.
+// boundedList is a list in a response. Truncated is set if rows were omitted at the end.
 type boundedList[Row any] struct {
 	Rows      []Row
 	Truncated bool
 }
 
-// boundList keeps the first rows that fit into maxListBytes. It measures their JSON, in which a client's text can grow sixfold.
+// boundList keeps the first rows that fit into maxListBytes. Rows are measured as JSON, because escaping can make a client's text
+// six times as long.
 func boundList[Row any](rows []Row) boundedList[Row] {
 	bytes := 0
 	for i := range rows {
-		encoded, _ := json.Marshal(&rows[i]) // an error recurs when the response is encoded
+		encoded, _ := json.Marshal(&rows[i]) // an error would recur when the response is encoded
 		bytes += len(encoded)
 		if bytes > maxListBytes {
 			return boundedList[Row]{Rows: rows[:i], Truncated: true}

@@ -1,8 +1,8 @@
-// Package inspect implements the admin operations that concern routers: node status, the members, the network's topology
-// and traffic, and client connections. The operations on stored state are in waypoint.Admin.
+// Package inspect implements the admin operations that concern routers: node status, the members, the network's topology and
+// traffic, and client connections. The operations on stored state are in waypoint.Admin.
 //
-// Any node serves any operation. It queries the nodes that have the data, itself included, with call, and combines the
-// responses. The queries travel as JSON over the waypoint's node calls.
+// Any node serves any operation. The serving node uses call to query the nodes that have the data, including itself, and combines
+// the responses. The queries travel as JSON through waypoint.Waypoint.CallNode.
 package inspect
 
 import (
@@ -32,7 +32,7 @@ import (
 const (
 	// maxConcurrentQueries bounds the queries from other nodes that run at once.
 	maxConcurrentQueries = 64
-	// queryTimeout bounds the wait for one node, so that a node that hangs does not hide the others.
+	// queryTimeout bounds the wait for one node, so that an operation still returns the other nodes' responses if a node hangs.
 	queryTimeout = 4 * time.Second
 )
 
@@ -52,11 +52,11 @@ type Config struct {
 	Mismatch func() string // returns admin.Node.ConfigMismatch
 	Logger   *slog.Logger
 
-	Certificates func() []admin.Condition // those that have expired, or soon will
+	Certificates func() []admin.Condition // returns conditions for certificates that have expired or soon will
 }
 
-// Service serves the operations. Its methods match those of admin.Client, which documents them, and return only errors
-// of type *admin.Error. It is safe for concurrent use.
+// Service serves the admin operations. The methods match those of admin.Client, which documents the operations, and return only
+// errors of type *admin.Error. A Service is safe for concurrent use.
 type Service struct {
 	cfg      Config
 	name     string
@@ -67,13 +67,13 @@ type Service struct {
 	archive  rateArchive
 	accounts singleflight.Group // by user
 
-	ctx     context.Context // of queries from other nodes, and of the sampling of rates; Close cancels it
+	ctx     context.Context // for queries from other nodes and for sampling rates; canceled by Close
 	cancel  func()
 	queries sync.WaitGroup
 
 	mu      sync.Mutex
 	closed  bool
-	running int // queries from other nodes
+	running int // the number of running queries from other nodes
 }
 
 // Names of the queries between nodes.
@@ -101,7 +101,7 @@ const (
 	opLocalAddress   = "local-address"
 	opLocalRefusals  = "local-refusals"
 
-	// An edge router does not know the topology, and sends these to its interior router.
+	// An edge router does not know the topology, and sends these queries to its interior router.
 	opNetwork    = "network"
 	opPaths      = "paths"
 	opTracePaths = "trace-paths"
@@ -109,7 +109,7 @@ const (
 	opRates      = "rates"
 )
 
-// New returns a Service and registers it for queries from other nodes. The caller must close it.
+// New returns a Service that is registered for queries from other nodes. The caller must call Close.
 func New(cfg Config) *Service {
 	s := newService(cfg)
 	cfg.Waypoint.HandleNode(s.serveRemote)
@@ -117,8 +117,9 @@ func New(cfg Config) *Service {
 	sample()
 	s.queries.Go(func() { tick.Every(s.ctx, admin.RateInterval, sample) })
 	if isMember := cfg.Disk != nil; isMember {
-		// An operator often opens the console only after a node has failed, and by then the node cannot be asked.
-		archive := func() { _, _ = s.networkRates(s.ctx, none{}) } // it cannot fail
+		// Copy every router's rates in advance. An operator often opens the console only after a node has failed, when that node
+		// can no longer be queried.
+		archive := func() { _, _ = s.networkRates(s.ctx, none{}) } // cannot fail
 		s.queries.Go(func() { tick.Every(s.ctx, archiveInterval, archive) })
 		s.queries.Go(func() { tick.Every(s.ctx, admin.RateInterval, s.archiveLatestRates) })
 	}
@@ -192,7 +193,7 @@ func handlerOf[Request, Response any](f func(context.Context, Request) (Response
 
 var errNoResponse = errors.New("no response in time")
 
-// call sends a query to a node, which may be this one.
+// call sends a query to a node, which may be this node, and waits up to queryTimeout. Any error is an *admin.Error.
 func call[Response any](ctx context.Context, s *Service, node, op string, req any) (resp Response, err error) {
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
@@ -231,7 +232,7 @@ func (s *Service) serveRemote(op string, body []byte, reply func([]byte, error))
 	admitted := !s.closed && s.running < maxConcurrentQueries
 	if admitted {
 		s.running++
-		s.queries.Add(1) // under mu, so that it precedes the Wait in Close
+		s.queries.Add(1) // under mu, so that Add precedes the Wait in Close
 	}
 	s.mu.Unlock()
 	if !admitted {
@@ -250,7 +251,7 @@ func (s *Service) serveRemote(op string, body []byte, reply func([]byte, error))
 	}()
 }
 
-// interiorRouters returns the sorted names of this node and of the interior routers that it knows.
+// interiorRouters returns the sorted names of this node and of all known interior routers.
 func (s *Service) interiorRouters() []string {
 	names := slices.AppendSeq([]string{s.name}, maps.Keys(s.router.Connected()))
 	slices.Sort(names)

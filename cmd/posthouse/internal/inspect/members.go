@@ -14,9 +14,9 @@ import (
 )
 
 const (
-	// detailsTimeout bounds the wait for the members' own status.
+	// detailsTimeout bounds the wait for other nodes to report status, rates or bridges.
 	detailsTimeout = 2 * time.Second
-	// electionWait is how long a change waits for a quorum before it fails, and retryInterval is how often it is retried.
+	// electionWait is how long a request waits for a quorum before failing. The request is retried every retryInterval.
 	electionWait  = 4 * time.Second
 	retryInterval = 100 * time.Millisecond
 )
@@ -27,14 +27,14 @@ func (s *Service) JoinProblem() string { return s.cfg.Waypoint.JoinProblem() }
 // Leaving returns waypoint.Waypoint.Leaving.
 func (s *Service) Leaving() bool { return s.cfg.Waypoint.Leaving() }
 
-// memberChange carries a request to meta's leader. The request's own JSON lacks DryRun.
+// memberChange carries a request to the meta group's leader. DryRun is separate because the request's JSON omits that field.
 type memberChange struct {
 	Request admin.ChangeMembersRequest
 	DryRun  bool
 }
 
-// ChangeMembers sends a change to meta's leader. It retries while the leader changes, which is safe because repeating a
-// change has no effect.
+// ChangeMembers sends a change to the meta group's leader, and retries during a failover. Retrying is safe because a change is
+// idempotent.
 func (s *Service) ChangeMembers(ctx context.Context, req admin.ChangeMembersRequest) (change admin.MemberChange, err error) {
 	if err := checkChange(req); err != nil {
 		return change, err
@@ -66,7 +66,7 @@ func (s *Service) changeMembersLocally(ctx context.Context, c memberChange) (adm
 	return s.cfg.Waypoint.ChangeMembers(ctx, c.Request)
 }
 
-// checkChange checks the form of a request. The leader checks it against the member list.
+// checkChange checks that a request is well formed. The leader checks the request against the member list.
 func checkChange(req admin.ChangeMembersRequest) error {
 	peers := slices.Concat(req.Add, req.Move)
 	namesMembers := len(peers)+len(req.Remove)+len(req.Drain)+len(req.Resume) > 0

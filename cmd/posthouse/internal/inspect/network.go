@@ -15,7 +15,7 @@ import (
 // maxHops bounds the nodes that one trace pings.
 const maxHops = 256
 
-// atInterior runs local on an interior router. An edge router sends the query op to its interior router instead.
+// atInterior calls local if this node is an interior router. An edge router sends the query op to its interior router instead.
 func atInterior[Request, Response any](ctx context.Context, s *Service, op string, req Request,
 	local func(context.Context, Request) (Response, error)) (resp Response, err error) {
 	if !s.cfg.Node.Edge() {
@@ -85,7 +85,7 @@ func (s *Service) paths(_ context.Context, q pathsQuery) (out admin.NetworkPaths
 	return out, nil
 }
 
-// TracePaths returns the routes of a message, with the round-trip time from its origin to each node on them.
+// TracePaths returns the routes of a message, with the round-trip time from the message's origin to each node on the routes.
 func (s *Service) TracePaths(ctx context.Context, req admin.PathsRequest) (admin.NetworkTrace, error) {
 	return atInterior(ctx, s, opTracePaths, s.pathsQuery(req), s.tracePaths)
 }
@@ -129,7 +129,7 @@ func (s *Service) measureHops(ctx context.Context, nodes []string) ([]admin.Netw
 	return hops, nil
 }
 
-// Traffic returns the counters of all interior routers. Edge routers count as their clients.
+// Traffic returns the counters of all interior routers. An edge router counts as a client of its interior router.
 func (s *Service) Traffic(ctx context.Context) (admin.NetworkTraffic, error) {
 	return atInterior(ctx, s, opTraffic, none{}, s.traffic)
 }
@@ -140,7 +140,7 @@ func (s *Service) traffic(ctx context.Context, _ none) (admin.NetworkTraffic, er
 	return out, nil
 }
 
-// callInterior sends a query to all interior routers in parallel, so that their responses are from about the same time.
+// callInterior sends a query to all interior routers in parallel, so that the responses are from about the same time.
 func callInterior[Response any](ctx context.Context, s *Service, op string) (responses []Response, unreachable []admin.Unreachable) {
 	names := s.interiorRouters()
 	all, errs := make([]Response, len(names)), make([]error, len(names))

@@ -14,7 +14,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Publish sends a message over an in-process AMQP connection of the user who has logged in. So the router applies the same
+// Publish sends a message over an in-process AMQP connection of the logged-in user, so that the router applies the same
 // permissions, policy and limits as to any client.
 func (s *Service) Publish(ctx context.Context, login *auth.Login, req admin.PublishRequest) (result admin.PublishResult, err error) {
 	if req.Address == "" {
@@ -71,7 +71,7 @@ func (s *Service) attachSender(ctx context.Context, login *auth.Login, address s
 	}
 	conn, err := goamqp.NewConn(ctx, nc, &goamqp.ConnOptions{
 		ContainerID: "admin-api-" + rand.Text()[:8],
-		Properties:  map[string]any{"posthouse:outage": "reject"}, // the caller wants the reason, not a timeout
+		Properties:  map[string]any{"posthouse:outage": "reject"}, // during an outage, fail with the reason instead of timing out
 	})
 	if err != nil {
 		nc.Close()
@@ -89,7 +89,7 @@ func (s *Service) attachSender(ctx context.Context, login *auth.Login, address s
 	return sender, func() { conn.Close() }, nil
 }
 
-// publishError converts an error of go-amqp. It keeps the router's error condition, if there is one.
+// publishError converts an error of go-amqp to an *admin.Error. The router's error condition, if any, is preserved.
 func publishError(outcome string, err error) error {
 	if e, ok := errors.AsType[*goamqp.Error](err); ok {
 		return &admin.Error{

@@ -12,7 +12,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Rates returns the recent rates of all interior routers. Edge routers count as their clients.
+// Rates returns the recent rates of all interior routers. An edge router counts as a client of its interior router.
 func (s *Service) Rates(ctx context.Context) (admin.NetworkRates, error) {
 	return atInterior(ctx, s, opRates, none{}, s.networkRates)
 }
@@ -31,7 +31,8 @@ func (s *Service) localRates(context.Context, none) (admin.NodeRates, error) {
 	return rates, nil
 }
 
-// latestEntries is the length of a response to opLatestRates. Consecutive responses overlap, so that a lost one leaves no gap.
+// latestEntries is the number of entries in a response to opLatestRates. Consecutive responses overlap, so that a lost response
+// leaves no gap.
 const latestEntries = 3
 
 // latestRates returns only the end of this router's history, which is cheap enough to request after every sample.
@@ -41,8 +42,8 @@ func (s *Service) latestRates(context.Context, none) (admin.NodeRates, error) {
 	return admin.NodeRates{Node: s.name, In: rates.In[first:], Out: rates.Out[first:]}, nil
 }
 
-// archiveLatestRates keeps the archive current between the full copies. Otherwise a router that crashes would appear to have
-// lost its traffic up to archiveInterval before the crash.
+// archiveLatestRates keeps the archive current between the full copies. Otherwise the archive would lack up to archiveInterval of
+// rates when a router crashes, and the router's traffic would appear to have stopped before the crash.
 func (s *Service) archiveLatestRates() {
 	ctx, cancel := context.WithTimeout(s.ctx, detailsTimeout)
 	defer cancel()
@@ -57,12 +58,12 @@ const maxRates = int(time.Hour / admin.RateInterval)
 type rateHistory struct {
 	mu    sync.Mutex
 	last  router.Traffic
-	at    time.Time // of last; zero before the first sample
+	at    time.Time // when last was sampled; zero before the first sample
 	rates admin.NodeRates
 }
 
-// add records a sample. If samples were missed, their entries get the average rate, so that older entries keep their
-// times.
+// add records a sample of the counters. An entry's time follows from its position, so add also appends an entry with the average
+// rate for each missed sample. For example, a sample 15 s after the previous sample appends three equal entries.
 func (h *rateHistory) add(t router.Traffic, now time.Time) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -75,7 +76,7 @@ func (h *rateHistory) add(t router.Traffic, now time.Time) {
 		return
 	}
 	rate := func(before, after uint64) float64 {
-		// The counters of a neighbor restart with its connection.
+		// A neighbor's counters restart when the neighbor reconnects, so after can be less than before.
 		return math.Round(float64(after-min(before, after))/elapsed.Seconds()*10) / 10
 	}
 	for range min(max(int(elapsed.Round(admin.RateInterval)/admin.RateInterval), 1), maxRates) {
@@ -90,7 +91,7 @@ func (h *rateHistory) add(t router.Traffic, now time.Time) {
 	}
 }
 
-// get returns the rates. The caller must not modify the map in them.
+// get returns the rates. The caller must not modify the map To.
 func (h *rateHistory) get() admin.NodeRates {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -103,8 +104,8 @@ func (h *rateHistory) get() admin.NodeRates {
 // has missed, for example during a partition.
 const archiveInterval = time.Minute
 
-// rateArchive keeps a copy of each router's rates, because a router loses its own history when it stops. It is safe for
-// concurrent use.
+// rateArchive keeps a copy of each router's rates, because a router keeps its history only in memory and loses the history when
+// it stops. A rateArchive is safe for concurrent use.
 type rateArchive struct {
 	mu     sync.Mutex
 	byNode map[string]archivedRates
@@ -115,8 +116,8 @@ type archivedRates struct {
 	received time.Time
 }
 
-// merge archives the responses of the routers. It returns them as current, extended with the rates from before each router's
-// restart. lastKnown has the archived rates of the routers that have not responded.
+// merge archives the routers' responses. current holds the responses, each extended with older archived rates, such as those from
+// before the router's restart. lastKnown holds the archived rates of the routers that have not responded.
 func (a *rateArchive) merge(responses []admin.NodeRates, now time.Time) (current, lastKnown []admin.NodeRates) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -143,9 +144,10 @@ func (a *rateArchive) merge(responses []admin.NodeRates, now time.Time) (current
 	return current, lastKnown
 }
 
-// asOf returns the rates of the hour before now, with a zero for each interval since they were received.
+// asOf returns the rates of the hour before now, with a zero for each interval since r.received.
 func (r archivedRates) asOf(now time.Time) (in, out []float32) {
-	// Count the boundaries between intervals. Rounding the elapsed time would yield 0 for every one of a series of quick calls.
+	// Count the interval boundaries that have passed. Rounding the elapsed time instead would yield 0 for each call in a quick
+	// series, and the entries would never age.
 	elapsed := now.Truncate(admin.RateInterval).Sub(r.received.Truncate(admin.RateInterval))
 	zeros := make([]float32, min(max(int(elapsed/admin.RateInterval), 0), maxRates))
 	extend := func(rates []float32) []float32 {

@@ -66,7 +66,7 @@ func (s *Service) formed() bool {
 	}
 }
 
-// staleSince returns the time since which this node may have missed policy changes, or nil if it is up to date.
+// staleSince returns the time since which this node may have missed policy changes, or nil if the node is up to date.
 func (s *Service) staleSince() *time.Time {
 	since := s.router.PartitionedSince()
 	if stale := s.cfg.Waypoint.Status().Stale; stale > 0 {
@@ -101,7 +101,7 @@ func (s *Service) CachedPolicy() (policy *model.Policy, staleSince *time.Time, e
 	return policy, s.staleSince(), err
 }
 
-// Cluster returns this node's view of the cluster or, on a node without replicas, the view of meta's leader.
+// Cluster returns this node's view of the cluster. A node without replicas returns the view of the meta group's leader.
 func (s *Service) Cluster(ctx context.Context) (admin.Cluster, error) {
 	return s.ClusterView(ctx, admin.ClusterRequest{})
 }
@@ -111,7 +111,7 @@ func (s *Service) ClusterView(ctx context.Context, req admin.ClusterRequest) (ad
 	if s.cfg.Node.Waypoint {
 		return s.localCluster(ctx, clusterQuery(req))
 	}
-	// Operators ask right after a node has died, so an election must not fail the request.
+	// Operators often ask right after a node has died, so retry during an election instead of failing.
 	for start := time.Now(); ; {
 		c, err := s.leadersCluster(ctx, clusterQuery(req))
 		mayBeElection := time.Since(start) <= electionWait && !s.cfg.Waypoint.Status().Partitioned
@@ -124,7 +124,7 @@ func (s *Service) ClusterView(ctx context.Context, req admin.ClusterRequest) (ad
 	}
 }
 
-// clusterQuery carries an admin.ClusterRequest, whose own JSON lacks Details.
+// clusterQuery is an admin.ClusterRequest for another node. The request's own JSON omits Details.
 type clusterQuery struct{ Details bool }
 
 func (s *Service) leadersCluster(ctx context.Context, q clusterQuery) (admin.Cluster, error) {
@@ -134,7 +134,7 @@ func (s *Service) leadersCluster(ctx context.Context, q clusterQuery) (admin.Clu
 	}
 	c, err := call[admin.Cluster](ctx, s, leader, opCluster, q)
 	if err == nil && q.Details {
-		c.AddConditions(s.cfg.Certificates()...) // the members do not query this node
+		c.AddConditions(s.cfg.Certificates()...) // this node is not a member, so the leader has not queried it
 	}
 	return c, err
 }

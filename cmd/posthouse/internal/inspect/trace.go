@@ -17,14 +17,14 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// A frame trace runs on the node that has the connection. The node that serves the operator's request polls it for
-// batches of frames, so tracing needs no stream between nodes. A trace that is no longer polled stops by itself.
+// A frame trace runs on the node that has the connection. The node that serves the operator's request polls that node for batches
+// of frames, so tracing needs no stream between nodes. A trace stops automatically if it is not polled for traceIdleLimit.
 
 const (
 	maxTraces      = 16               // per node
 	maxTraceBatch  = 512              // frames per poll
 	tracePollWait  = time.Second      // how long a poll waits for frames
-	traceIdleLimit = 15 * time.Second // how long a trace outlives its last poll
+	traceIdleLimit = 15 * time.Second // how long a trace continues without a poll
 )
 
 // traceQuery is the request of opStartTrace. The response is a trace ID, which opPollTrace and opStopTrace take.
@@ -36,12 +36,12 @@ type traceQuery struct {
 // traceBatch is the response to opPollTrace.
 type traceBatch struct {
 	Frames  []admin.Frame
-	Dropped uint64 // frames omitted after the last one in Frames
+	Dropped uint64 // frames omitted after the end of Frames
 	Ended   bool
 }
 
-// TraceConnection starts a trace. The caller must iterate over the result, which yields batches of records, possibly
-// empty, until ctx is done or a record has Ended or Error set. The end of the iteration stops the trace.
+// TraceConnection starts a trace. The caller must iterate over the result, because only the end of the iteration stops the trace.
+// The iterator yields batches of records, possibly empty, until ctx is done or a record has Ended or Error set.
 func (s *Service) TraceConnection(ctx context.Context, req admin.TraceRequest) (iter.Seq[[]admin.Frame], error) {
 	if err := s.checkNode(req.Node); err != nil {
 		return nil, err
@@ -118,7 +118,7 @@ func (tt *traceTable) add(start func() (*endpoint.Trace, error)) (uint64, error)
 	return id, nil
 }
 
-// poll returns the frames since the previous poll. It waits up to tracePollWait for the first.
+// poll returns the frames since the previous poll, and waits up to tracePollWait if there are none yet.
 func (tt *traceTable) poll(ctx context.Context, id uint64) (b traceBatch, err error) {
 	tt.mu.Lock()
 	t := tt.byID[id]

@@ -11,23 +11,26 @@ import (
 	"time"
 )
 
-// The runtime writes the report of a crash to pendingCrashFile in the data directory. The next start renames that to crashFile.
+// The Go runtime writes a crash report to pendingCrashFile in the data directory. The next start renames that file to crashFile.
 const (
 	pendingCrashFile = "crash.next"
 	crashFile        = "crash.txt"
 )
 
-// maxCrashBytes bounds the part of a report that a Tail keeps. A report begins with its cause, and may then list every goroutine.
+// maxCrashBytes bounds the part of a crash report that a Tail keeps. The beginning is enough, because a report starts with the
+// cause and may then list every goroutine.
 const maxCrashBytes = 256 << 10
 
-// The arguments of calls and the registers can hold words of a key or a message.
+// These patterns match the call arguments and the registers in a crash report. readCrash removes both, because they can contain
+// bytes of a key or a message.
 var (
 	callArguments = regexp.MustCompile(`(?m)\([{}0-9a-fx?_., ]+\)$`)
 	registers     = regexp.MustCompile(`(?m)^\w+ +0x[0-9a-f]+\n`)
 )
 
-// KeepCrashes makes the runtime report a crash to a file in dir, besides standard error. It puts the last report in dir at the
-// beginning of Recent. If that is the previous process's report, it returns its path.
+// KeepCrashes makes the runtime report a crash to a file in dir, in addition to standard error. If dir has an earlier report,
+// that report is put at the beginning of Recent. newReport is the report's path if the previous process wrote the report, and ""
+// otherwise.
 func KeepCrashes(dir string) (newReport string, err error) {
 	pending, lastCrash := filepath.Join(dir, pendingCrashFile), filepath.Join(dir, crashFile)
 	if info, err := os.Stat(pending); err == nil && info.Size() > 0 {
@@ -47,8 +50,8 @@ func KeepCrashes(dir string) (newReport string, err error) {
 	return newReport, debug.SetCrashOutput(f, debug.CrashOptions{})
 }
 
-// KeepFatalError records the error with which the process is about to exit, as the report of a crash. It does nothing
-// if no process has called KeepCrashes for dir. The disk may have failed, so it ignores errors, and waits at most a second.
+// KeepFatalError records the error with which the process is about to exit, as a crash report. Nothing is recorded if no process
+// has called KeepCrashes for dir. Because the disk may have failed, KeepFatalError ignores errors and waits at most a second.
 func KeepFatalError(dir string, fatal error) {
 	done := make(chan struct{})
 	go func() {
@@ -64,7 +67,7 @@ func KeepFatalError(dir string, fatal error) {
 	}
 }
 
-// readCrash returns the beginning of a report, between two lines that mark it.
+// readCrash returns the beginning of a crash report, without call arguments and registers, between two marker lines.
 func readCrash(path string) ([]byte, error) {
 	f, err := os.Open(path)
 	if err != nil {
@@ -79,7 +82,7 @@ func readCrash(path string) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	report = report[:bytes.LastIndexByte(report, '\n')+1] // the patterns would miss a partial line
+	report = report[:bytes.LastIndexByte(report, '\n')+1] // the patterns would not redact a partial line
 	report = callArguments.ReplaceAll(report, []byte("(...)"))
 	report = registers.ReplaceAll(report, nil)
 	crashed := info.ModTime().UTC().Format(time.RFC3339)

@@ -1,5 +1,5 @@
-// Package logqueue decouples logging from the log's reader. A write to standard error blocks when it is a pipe that is
-// not being read, and every goroutine that logs would block with it.
+// Package logqueue decouples logging from the log's reader. Without a queue, every goroutine that logs would block when standard
+// error is a pipe that is not being read.
 package logqueue
 
 import (
@@ -22,8 +22,8 @@ var Dropped = prometheus.NewCounter(prometheus.CounterOpts{
 	Help: "Log lines dropped because standard error was blocked or failing.",
 })
 
-// Queue is an io.Writer that never blocks and never fails. Each Write is one line. When the queue is full it drops
-// the oldest lines, so that the error with which a process exits is always kept.
+// Queue is an io.Writer that never blocks and never fails. Each Write is one line. A full queue drops the oldest lines rather
+// than the newest, so that the error with which a process exits is always kept.
 type Queue struct {
 	out io.Writer
 

@@ -9,8 +9,9 @@ import (
 // Recent is the end of this process's log, for support bundles.
 var Recent Tail
 
-// privateMarks identify audit records and debug lines, in both formats. Those quote requests and failed logins, which can hold a
-// misplaced secret. The report of omitted lines repeats the names of such logins.
+// privateMarks identify the lines that a Tail omits, in both the text and the JSON format. Audit records and debug lines quote
+// requests and failed logins, which can contain a misplaced secret. The log's report of omitted repeated lines contains the user
+// names of such logins.
 var privateMarks = []string{" part=audit", `"part":"audit"`, " level=DEBUG", `"level":"DEBUG"`, "left out repeated log lines"}
 
 // Tail keeps the last 1 MiB of a log. It is safe for concurrent use.
@@ -26,7 +27,7 @@ func (t *Tail) setPreface(preface []byte) {
 	t.preface = preface
 }
 
-// Write adds a line, unless it has one of privateMarks.
+// Write adds a line, unless the line contains any of privateMarks.
 func (t *Tail) Write(line []byte) (int, error) {
 	for _, mark := range privateMarks {
 		if bytes.Contains(line, []byte(mark)) {

@@ -11,7 +11,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Login is a user with one of its credentials, named as in admin.Connection.
+// Login is a user with a credential. Credential is named as in admin.Connection.
 type Login struct{ User, Credential string }
 
 // Parts returns one Login for each credential, because a connection can have both a password and a certificate.
@@ -22,7 +22,7 @@ func (l Login) Parts() (parts []Login) {
 	return parts
 }
 
-// CountLogins counts the open connections of a user at all nodes, or those of all users if user is empty. It also returns
+// CountLogins counts the open connections of a user at all nodes, by credential. An empty user selects all users. missing lists
 // the nodes that did not answer.
 func CountLogins(ctx context.Context, api *admin.Client, user string) (counts map[Login]int, missing []admin.Unreachable, err error) {
 	counts = map[Login]int{}

@@ -1,7 +1,7 @@
-// Package loss describes the messages that an admin operation would, or might, lose. The command line and the web console
-// share it, so that both warn about the same things.
+// Package loss describes the messages that an admin operation would, or might, lose. The command line and the web console share
+// the package, so that both give the same warnings.
 //
-// Each loss is a phrase such as "drops 3 messages of billing". Its names are not escaped.
+// Each loss is a phrase such as "drops 3 messages of billing". The names in a phrase are not escaped.
 package loss
 
 import (
@@ -20,8 +20,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// ExceedsConfirmed reports whether an operation that would now drop some messages needs another confirmation. A busy
-// backlog always drops a few more than its preview has shown, so only a large increase counts.
+// ExceedsConfirmed reports whether an operation needs another confirmation, because it would drop more than twice the number of
+// messages that the user has confirmed. Smaller increases are tolerated, because a busy backlog always drops a few more messages
+// than the preview showed.
 func ExceedsConfirmed(drops, confirmed uint64) bool { return drops > 2*confirmed }
 
 // PolicyDrops returns the number of messages that a new policy drops from backlogs and histories.
@@ -35,7 +36,7 @@ func PolicyDrops(p *admin.PolicyChange) (drops uint64) {
 	return drops
 }
 
-// ofPurging describes the deleted subscriptions that their users' caps may purge. OfPolicy includes them.
+// ofPurging describes the deleted subscriptions that may be purged because their owners' caps leave no room.
 func ofPurging(names []string) (losses []string) {
 	for _, name := range names {
 		losses = append(losses, fmt.Sprintf("may purge the deleted subscription %s, whose backlog can still be restored", name))
@@ -47,7 +48,7 @@ func ofPurging(names []string) (losses []string) {
 func OfPolicy(p *admin.PolicyChange) (losses []string) {
 	add := func(format string, args ...any) { losses = append(losses, fmt.Sprintf(format, args...)) }
 	for _, q := range p.OrphanedQueues {
-		// Even an empty queue counts, because its publishers do not notice the change.
+		// Warn even if the queue is empty, because publishers do not notice that messages are no longer stored.
 		backlog := human.Plural(q.Messages, "message")
 		if q.Error != "" {
 			backlog = "an unknown number of messages"
@@ -78,13 +79,13 @@ func OfPolicy(p *admin.PolicyChange) (losses []string) {
 	return losses
 }
 
-// OfLowering describes lower limits of a subscription, which may drop messages later even if its backlog fits now.
-// lowered is a result of model.Limits.LoweredBy. OfPolicy includes them.
+// OfLowering describes the lowering of a subscription's limits, which may drop messages later even if the current backlog fits.
+// lowered is a result of model.Limits.LoweredBy. OfPolicy already includes this loss.
 func OfLowering(name, lowered string) string {
 	return fmt.Sprintf("lowers the limits of %s (%s)", name, lowered)
 }
 
-// ofDiscarding describes the patterns that begin to discard messages without a receiver. OfPolicy includes them.
+// ofDiscarding describes the patterns that begin to discard messages that have no receiver.
 func ofDiscarding(patterns []string) (losses []string) {
 	for _, pattern := range patterns {
 		losses = append(losses, fmt.Sprintf("makes %s a topic that discards messages that have no subscriber", pattern))
@@ -92,7 +93,7 @@ func ofDiscarding(patterns []string) (losses []string) {
 	return losses
 }
 
-// ofRetention describes the retained messages that a new policy deletes. OfPolicy includes them.
+// ofRetention describes the retained messages that a new policy deletes.
 func ofRetention(changes []admin.RetentionChange) (losses []string) {
 	add := func(format string, args ...any) { losses = append(losses, fmt.Sprintf(format, args...)) }
 	for _, h := range changes {
@@ -112,21 +113,23 @@ func ofRetention(changes []admin.RetentionChange) (losses []string) {
 // Requeue is the preview of a requeue.
 type Requeue struct {
 	Selected uint64 // the number of dead letters; an upper bound if the queue is too long to read
-	// Losses describe the destinations that have no room, and would drop messages. The others refuse a requeued message.
+	// Losses describe the destinations that lack room and would drop messages. A full destination that refuses requeued messages
+	// instead appears only in Problems.
 	Losses []string
-	// Problems are the Losses, and the reasons why dead letters would stay in their queue.
+	// Problems holds the Losses, and the reasons why dead letters would stay in the dead-letter queue.
 	Problems []string
-	// Fails reports that a dead letter is sure to stay in its queue, so that the requeue would end with an error.
+	// Fails reports that at least one dead letter is certain to stay in the queue, so the requeue would end with an error.
 	Fails bool
 }
 
-// addFailure records a reason why dead letters would stay in their queue.
+// addFailure records a reason why some dead letters are certain to stay in the queue.
 func (p *Requeue) addFailure(reason string) {
 	p.Problems = append(p.Problems, reason)
 	p.Fails = true
 }
 
-// OfRequeue previews the move of the dead letters that req selects from a queue. It fails if the request would.
+// OfRequeue previews the move of the dead letters that req selects from queue. If a dry run of req fails, OfRequeue returns that
+// error.
 func OfRequeue(ctx context.Context, api *admin.Client, queue *admin.Subscription, req admin.RequeueRequest) (p Requeue, err error) {
 	req.DryRun = true
 	if _, err := api.Requeue(ctx, req); err != nil {
@@ -153,7 +156,7 @@ func OfRequeue(ctx context.Context, api *admin.Client, queue *admin.Subscription
 			continue
 		}
 		ref := admin.SubscriptionRef{Name: to.Name, Owner: to.Owner}
-		// The two times come from the clocks of different leaders.
+		// Allow a second of skew, because the two times come from the clocks of different leaders.
 		isRecreated := !to.Queue && to.Created.Sub(m.oldest[ref]) > time.Second
 		if isRecreated {
 			p.addFailure("cannot move the dead letters for " + to.Name + " from before it was created again; use --to")
@@ -163,11 +166,12 @@ func OfRequeue(ctx context.Context, api *admin.Client, queue *admin.Subscription
 	return p, err
 }
 
-// checkRoom records whether a destination lacks room. isExact says that it would get exactly moved.Messages. isPublish says that
-// they come as new messages, which meet its overflow mode as any others do.
+// checkRoom records a problem if the destination subscription lacks room for the moved dead letters. isExact means that
+// moved.Messages is an exact count rather than an upper bound. isPublish means that the dead letters arrive as new messages, so
+// the destination's overflow mode applies as for any publish.
 func (p *Requeue) checkRoom(to *admin.Subscription, moved admin.Amount, isExact, isPublish bool) {
 	tooMany := to.Limits.MaxMessages > 0 && to.Messages+moved.Messages > to.Limits.MaxMessages
-	// The size is an upper bound, because it includes the annotations of a dead letter.
+	// moved.Bytes is only an upper bound, because it includes the dead-letter annotations.
 	tooLarge := to.Limits.MaxBytes > 0 && to.Bytes+moved.Bytes > to.Limits.MaxBytes
 	isStopped := to.Overflowing != nil
 	if !tooMany && !tooLarge && !isStopped {
@@ -194,10 +198,10 @@ func (p *Requeue) checkRoom(to *admin.Subscription, moved admin.Amount, isExact,
 // moves counts the dead letters that a requeue selects.
 type moves struct {
 	byOrigin  map[admin.SubscriptionRef]admin.Amount
-	oldest    map[admin.SubscriptionRef]time.Time // when the first dead letter of each origin was made
+	oldest    map[admin.SubscriptionRef]time.Time // when each origin's first message was dead-lettered
 	addresses map[string]bool                     // the original addresses
 	foreign   uint64                              // messages that are not dead letters, and so have no origin
-	unread    admin.Amount                        // beyond maxPages; any of the origins may get them
+	unread    admin.Amount                        // messages beyond maxPages, which may belong to any origin
 	total     admin.Amount                        // includes unread
 }
 
@@ -261,7 +265,8 @@ func (p *Requeue) checkOrigins(ctx context.Context, api *admin.Client, req admin
 				len(addresses)-i))
 			return
 		}
-		// Publishing to the address needs the same permission. The other errors of that request do not apply.
+		// Test the permission with a dry run that publishes to the address, which needs the same permission. Other errors of that
+		// dry run do not apply to the real request.
 		req.To = address
 		if _, err := api.Requeue(ctx, req); errors.Is(err, admin.ErrForbidden) {
 			p.addFailure("cannot move the dead letters of " + address + ", which requires the send permission on it")
@@ -274,7 +279,9 @@ func maySendAnywhere(caller admin.Identity) bool {
 	return isOpen || slices.Contains(caller.Roles, auth.Administrator.String())
 }
 
-// destinations returns the subscriptions of the address to, or else the origins that still exist. missing names the others.
+// destinations returns the subscriptions that would receive the dead letters. If the parameter to names an address, these are the
+// subscriptions of that address. Otherwise they are the subscriptions that the dead letters came from. missing names the
+// destinations that do not exist.
 func (m *moves) destinations(ctx context.Context, api *admin.Client, to string) (found []admin.Subscription, missing []string, err error) {
 	if to != "" {
 		found, err = api.Subscriptions(ctx, admin.ListSubscriptionsRequest{})
@@ -288,7 +295,7 @@ func (m *moves) destinations(ctx context.Context, api *admin.Client, to string) 
 		}
 		policy.Prepare()
 		if policy.For(to).IsQueue() {
-			return nil, nil, nil // its first message creates the queue
+			return nil, nil, nil // the first message creates the queue
 		}
 		return nil, []string{to}, nil
 	}
@@ -310,7 +317,7 @@ func sum(a, b admin.Amount) admin.Amount {
 	return admin.Amount{Messages: a.Messages + b.Messages, Bytes: a.Bytes + b.Bytes}
 }
 
-// OfBrokerRule describes the backlogs that a rule can make drop messages.
+// OfBrokerRule describes the backlogs that a broker rule can cause to drop messages.
 func OfBrokerRule(change admin.BrokerRuleChange) (losses []string) {
 	for _, b := range change.MayDrop {
 		losses = append(losses, fmt.Sprintf("lets the rule %s drop messages of %s (overflow %s), if that is full while another backlog "+
@@ -319,7 +326,8 @@ func OfBrokerRule(change admin.BrokerRuleChange) (losses []string) {
 	return losses
 }
 
-// OfUnmatched describes the messages that a rule with discard-unmatched takes from its broker for no one.
+// OfUnmatched warns that a rule with discard-unmatched discards the broker's messages that no queue or durable subscription
+// receives.
 func OfUnmatched(change admin.BrokerRuleChange) []string {
 	if !change.DiscardUnmatched {
 		return nil
@@ -328,9 +336,9 @@ func OfUnmatched(change admin.BrokerRuleChange) []string {
 		"gets; a history keeps them only within its limits", change.Name, change.Address)}
 }
 
-// OfResuming warns that a subscription is about to be suspended again. It returns "" if there is room.
+// OfResuming returns a warning if a resumed subscription is about to be suspended again, or "" if the backlog has room.
 func OfResuming(s *admin.Subscription) string {
-	// max-bytes is reached when the next message does not fit, so a full backlog can be a little below it.
+	// max-bytes is reached when the next message does not fit, so a full backlog can be slightly below the limit.
 	const nearlyFull = 0.95
 	if s.Limits.Overflow != model.OverflowSuspend || s.Used() < nearlyFull {
 		return ""
@@ -338,7 +346,7 @@ func OfResuming(s *admin.Subscription) string {
 	return "the backlog is still at its limit, so new messages will suspend it again and be dropped; consume it, or raise its limits"
 }
 
-// OfRedelivery returns an error that says what a redelivery has left out and what to do, or nil if it is complete.
+// OfRedelivery returns an error that says what a redelivery has left out and what to do, or nil if the redelivery is complete.
 func OfRedelivery(r admin.Redelivery) error {
 	left := human.Plural(r.Remaining, "message")
 	switch {
@@ -361,7 +369,8 @@ func OfRedelivery(r admin.Redelivery) error {
 	return nil
 }
 
-// AndRecoverable continues the description of a backlog that is lost along with n dropped messages. It returns "" for 0.
+// AndRecoverable returns a phrase such as " and 3 recoverable drops", to append to the description of a backlog that is lost
+// together with n recoverable messages. The result is "" if n is 0.
 func AndRecoverable(n uint64) string {
 	if n == 0 {
 		return ""
@@ -369,8 +378,8 @@ func AndRecoverable(n uint64) string {
 	return " and " + human.Plural(n, "recoverable drop")
 }
 
-// OfReducedRetention describes a change that lowers keep-dropped or keep-dropped-bytes, or turns last-value on. A preview
-// does not count those messages.
+// OfReducedRetention describes a change that lowers keep-dropped or keep-dropped-bytes, or turns last-value on. The phrases have
+// no numbers, because admin.LimitsPreview does not count the affected messages.
 func OfReducedRetention(p admin.LimitsPreview) (losses []string) {
 	if p.After.KeepDroppedMS < p.Before.KeepDroppedMS || p.After.KeepDroppedBytes < p.Before.KeepDroppedBytes {
 		losses = append(losses, "erases the recoverable drops of "+p.Name+" beyond the new keep-dropped and keep-dropped-bytes")

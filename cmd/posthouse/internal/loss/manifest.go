@@ -17,7 +17,7 @@ func OfManifest(result *admin.ApplyResult) []string {
 	return losses
 }
 
-// ManifestDrops returns the number of messages that applying a manifest drops from backlogs, or deletes with them.
+// ManifestDrops returns the number of messages that applying a manifest drops from backlogs, or deletes together with a backlog.
 func ManifestDrops(result *admin.ApplyResult) uint64 {
 	drops := PolicyDrops(&result.Effect)
 	for _, change := range result.Changes {

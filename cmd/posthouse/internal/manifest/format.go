@@ -1,8 +1,9 @@
-// Package manifest reads and writes the file of `posthouse apply`, and generates its JSON Schema. All three follow from
-// the tables in this file.
+// Package manifest reads and writes the manifest file of `posthouse apply`, and generates the file's JSON Schema. The reader, the
+// writer and the schema are all driven by the tables in format.go.
 //
-// The package checks what needs no cluster: the keys, the form of each value, and that secrets can be read. The cluster
-// checks the rest (admin.Client.Apply), and [File.Explain] gives its findings their positions.
+// This package makes the checks that need no cluster: that the keys are known, that each value has the right form, and that the
+// secrets can be read. The cluster checks the rest (admin.Client.Apply), and [File.Explain] maps the cluster's findings to
+// positions in the file.
 package manifest
 
 import (
@@ -31,7 +32,7 @@ var policySections = []section{
 		func(m *admin.Manifest) *model.UserCaps { return &m.Policy.DefaultUser }),
 }
 
-// sections describes all top-level keys, in the order in which they are written.
+// sections describes all top-level keys, in the order in which Format writes them.
 var sections = slices.Concat(policySections, []section{
 	list(admin.SectionRoles, "role", "Named sets of permissions.",
 		roleFields, func(m *admin.Manifest) *[]role { return &m.Roles }),
@@ -53,7 +54,7 @@ var sections = slices.Concat(policySections, []section{
 		revocationFields, func(m *admin.Manifest) *[]admin.RevokedCertificate { return &m.RevokedCertificates }),
 })
 
-// capsSection is the section users without the fields of a login, for ReadPolicy.
+// capsSection is the variant of the users section that ReadPolicy accepts. It has the caps, but no roles, passwords or logins.
 var capsSection = list(admin.SectionUsers, "user", "",
 	append([]field[model.UserRule]{required(text("name", "", func(u *model.UserRule) *string { return &u.Name }))},
 		capFields(func(u *model.UserRule) *model.UserCaps { return &u.UserCaps })...),
@@ -85,7 +86,7 @@ var revocationFields = []field[admin.RevokedCertificate]{
 	text("description", "Whose it was, and why it is revoked.", func(c *admin.RevokedCertificate) *string { return &c.Description }),
 }
 
-// user is an entry of the section users. Its Roles are nil if it sets only caps.
+// user is an entry of the users section. Roles is nil if the entry sets only caps.
 type user struct {
 	admin.ManifestUser
 	caps model.UserCaps
@@ -102,7 +103,8 @@ var userFields = append([]field[user]{
 		func(u *user) *admin.Secret { return &u.OldPassword }),
 }, capFields(func(u *user) *model.UserCaps { return &u.caps })...)
 
-// addUser puts an entry's caps into the policy, and its login among the users.
+// addUser adds an entry's caps to Manifest.Policy.Users. If the entry has roles, addUser also adds the user to Manifest.Users,
+// and returns true.
 func addUser(r *reader, u user, e *entry) (isListed bool) {
 	m := &r.file.Manifest
 	if u.Roles == nil || u.caps != (model.UserCaps{}) {
@@ -211,7 +213,7 @@ func setPrefetch(r *model.BrokerRule, text string) error {
 	return nil
 }
 
-// ruleFields returns the fields of a rule of the policy, or those of its default.
+// ruleFields returns the fields of a policy rule or, if isDefault is set, the fields of the policy's default section.
 func ruleFields(isDefault bool) (fields []field[model.Rule]) {
 	docs := map[string]string{"pattern": "An address, in which * matches one word and a final # any number of words."}
 	for _, limit := range model.LimitFields() {
@@ -267,10 +269,10 @@ func capFields[T any](at func(*T) *model.UserCaps) (fields []field[T]) {
 type field[T any] struct {
 	name, doc string
 	required  bool
-	schema    object // of the value
-	// read stores a value. Its error does not name the field.
+	schema    object // the JSON Schema of the value
+	// read parses value and stores the result in to. The caller adds the field's name to an error.
 	read func(r *reader, e *entry, value ast.Node, to *T) error
-	// write returns the value as one line of YAML, or "" if it is unset.
+	// write returns the value as one line of YAML, or "" if the field is unset.
 	write func(w *writer, from *T) string
 }
 
@@ -279,7 +281,7 @@ func required[T any](f field[T]) field[T] {
 	return f
 }
 
-// scalar describes a field with one value. get returns YAML.
+// scalar describes a field with a single value. get must return valid YAML, quoted if necessary.
 func scalar[T any](name, doc string, set func(*T, string) error, get func(*T) string) field[T] {
 	return field[T]{
 		name: name, doc: doc, schema: object{"type": "string"},
@@ -294,7 +296,7 @@ func scalar[T any](name, doc string, set func(*T, string) error, get func(*T) st
 	}
 }
 
-// quantity is scalar for a value that may be a plain number.
+// quantity is like scalar, but the schema also accepts a positive integer.
 func quantity[T any](name, doc string, set func(*T, string) error, get func(*T) string) field[T] {
 	f := scalar(name, doc, set, get)
 	f.schema = quantitySchema(1)
@@ -313,7 +315,7 @@ func text[T any](name, doc string, at func(*T) *string) field[T] {
 	return scalar(name, doc, set, func(v *T) string { return quote(*at(v)) })
 }
 
-// addressList is a text field that may also be written as a YAML list, whose items it joins with commas.
+// addressList is a text field that may also be written as a YAML list. The items of a list are joined with commas.
 func addressList[T any](name, doc string, at func(*T) *string) field[T] {
 	single := text(name, doc, at)
 	several := texts(name, doc, func(items *[]string) *[]string { return items })
@@ -345,12 +347,12 @@ func flag[T any](name, doc string, at func(*T) *bool) field[T] {
 	return oneOf(scalar(name, doc, set, get), "true", "false")
 }
 
-// oneOf restricts a scalar field to the values.
+// oneOf restricts a scalar field to the given values.
 func oneOf[T any](f field[T], values ...string) field[T] {
 	var enum []any
 	for _, v := range values {
 		enum = append(enum, v)
-		// Without quotes, YAML gives these another type.
+		// YAML parses an unquoted number or boolean as that type, so the schema must list that form too.
 		if n, err := strconv.Atoi(v); err == nil {
 			enum = append(enum, n)
 		} else if v == "true" || v == "false" {
@@ -368,7 +370,7 @@ func oneOf[T any](f field[T], values ...string) field[T] {
 	return f
 }
 
-// texts describes a list of strings. A list that is present is not nil, also if it is empty.
+// texts describes a list of strings. An absent field leaves the slice nil, whereas [] yields an empty, non-nil slice.
 func texts[T any](name, doc string, at func(*T) *[]string) field[T] {
 	return field[T]{
 		name: name, doc: doc, schema: object{"type": "array", "items": object{"type": "string"}},

@@ -17,13 +17,13 @@ import (
 
 // File is a manifest file that has been read.
 type File struct {
-	// Manifest has the values of the secrets. If the file is not Valid, it lacks the invalid fields. It must then not be
-	// applied, but a dry run can find further problems.
+	// Manifest is the file's content, including the values of the secrets. If the file is not Valid, Manifest lacks the invalid
+	// fields and must not be applied, but a dry run can still find further problems.
 	Manifest admin.Manifest
 
 	name     string
 	sections map[string]*entry
-	entries  map[string][]*entry // by section, in the order of the manifest's lists
+	entries  map[string][]*entry // by section, in the order of the lists in Manifest
 	problems []Problem
 }
 
@@ -38,11 +38,11 @@ func (p Problem) String() string { return p.Position.String() + ": " + p.Message
 
 // entry is a section, or an item of a section's list.
 type entry struct {
-	label    string // begins each of its problems
-	name     string // the value of its first field
+	label    string // the prefix of the entry's problem messages
+	name     string // the value of the field that identifies the entry
 	position config.Position
-	fields   map[string]config.Position // of the values
-	unset    map[string]string          // for each optional secret that has no value, its variable or file
+	fields   map[string]config.Position // the position of each field's value
+	unset    map[string]string          // by field: which variable or file of an optional secret is missing
 	invalid  bool
 }
 
@@ -52,14 +52,15 @@ type reader struct {
 	dir  string
 }
 
-// Read parses a manifest file, and reads its secrets from the environment and from files, which are relative to dir.
-// name begins each position. Read returns an error only if data is not one YAML mapping; see File.Valid.
+// Read parses a manifest file, and reads the secrets from the environment and from files. Relative paths are resolved against
+// dir. name is the file name that appears in positions. Read returns an error only if data is not a single YAML mapping; for all
+// other problems, see File.Valid.
 func Read(name string, data []byte, dir string) (*File, error) {
 	return readSections(name, data, dir, sections)
 }
 
-// ReadPolicy parses a manifest file that may have only the policy, and returns its problems as one error. It reads no
-// secrets, so a node may call it with text from a client.
+// ReadPolicy parses a manifest file that may contain only the policy, and returns all problems as one error. It reads no secrets,
+// so a node may safely call ReadPolicy with text from a client.
 func ReadPolicy(name string, data []byte) (admin.PolicyDocument, error) {
 	file, err := readSections(name, data, "", slices.Concat(policySections, []section{capsSection}))
 	if err != nil {
@@ -72,7 +73,7 @@ func ReadPolicy(name string, data []byte) (admin.PolicyDocument, error) {
 	return file.Manifest.Policy, errors.Join(problems...)
 }
 
-// readSections is Read for a file that may have the allowed sections.
+// readSections is like Read, but accepts only the allowed sections.
 func readSections(name string, data []byte, dir string, allowed []section) (*File, error) {
 	if !utf8.Valid(data) {
 		return nil, fmt.Errorf("%s: the file is not valid UTF-8; save it in that encoding", name)
@@ -109,7 +110,7 @@ func readSections(name string, data []byte, dir string, allowed []section) (*Fil
 
 func (r *reader) positionOf(n ast.Node) config.Position { return config.PositionOf(r.file.name, n) }
 
-// newEntry returns the entry for a node. If the node has the field nameField, its value joins the label.
+// newEntry returns the entry for a YAML node. If the node has the field nameField, the field's value is appended to the label.
 func (r *reader) newEntry(label string, n ast.Node, nameField string) *entry {
 	e := &entry{label: label, position: r.positionOf(n), fields: map[string]config.Position{}, unset: map[string]string{}}
 	pairs, _ := config.Pairs(n)
@@ -164,7 +165,7 @@ func errUnknown(what, name string, known []string) error {
 	return fmt.Errorf("unknown %s %.200q; use one of %s", what, name, strings.Join(known, ", "))
 }
 
-// checkPlain refuses the features of YAML that would give one value several positions.
+// checkPlain refuses YAML anchors, aliases and tags, because these features could give one value several positions in the file.
 func checkPlain(n ast.Node) error {
 	switch n.(type) {
 	case *ast.AnchorNode, *ast.AliasNode, *ast.TagNode:
@@ -173,7 +174,7 @@ func checkPlain(n ast.Node) error {
 	return nil
 }
 
-// scalarText returns the text of a node that must be one value.
+// scalarText returns the text of a YAML node, which must be a single non-empty value.
 func scalarText(n ast.Node) (string, error) {
 	text, ok := config.Scalar(n)
 	switch {
@@ -188,16 +189,16 @@ func scalarText(n ast.Node) (string, error) {
 // Valid reports whether Read has found no problem.
 func (f *File) Valid() bool { return len(f.problems) == 0 }
 
-// Explain returns the problems that Read has found together with those that the cluster has found in f.Manifest, in the
-// order of their positions.
+// Explain merges the problems that Read has found with the problems that the cluster has found in f.Manifest. The result is
+// sorted by position.
 func (f *File) Explain(found []admin.Problem) []Problem {
 	problems := slices.Clone(f.problems)
 	for _, problem := range found {
 		e := f.entryOf(problem)
 		if e.invalid {
-			continue // the cluster has seen only a part of the entry
+			continue // the cluster saw only the valid fields, so its finding is unreliable
 		}
-		// The cluster's rules name themselves, and the entry's label would repeat that.
+		// The cluster's message may already begin with the entry's name. Remove that prefix, because the label repeats the name.
 		message := strings.TrimPrefix(problem.Message, fmt.Sprintf("policy of %q: ", e.name))
 		message = strings.TrimPrefix(message, e.label+": ")
 		position := e.position
@@ -215,13 +216,14 @@ func (f *File) Explain(found []admin.Problem) []Problem {
 	return problems
 }
 
-// entryOf returns the entry that has a problem.
+// entryOf returns the entry that a problem from the cluster refers to.
 func (f *File) entryOf(problem admin.Problem) *entry {
 	entries := f.entries[problem.Section]
 	if problem.Index >= 0 && problem.Index < len(entries) {
 		return entries[problem.Index]
 	}
-	// The cluster checks the policy and the broker rules as a whole, and begins its message with the rule at fault.
+	// The cluster checks the policy and the broker rules as a whole, so there is no index. Instead, the message begins with the
+	// name of the rule at fault.
 	for _, e := range entries {
 		if strings.HasPrefix(problem.Message, "policy of "+strconv.Quote(e.name)) || strings.HasPrefix(problem.Message, e.label) {
 			return e
@@ -233,8 +235,8 @@ func (f *File) entryOf(problem admin.Problem) *entry {
 	return cmp.Or(f.sections[problem.Section], &entry{label: problem.Section, position: config.Position{File: f.name, Line: 1, Column: 1}})
 }
 
-// fieldOf returns the field with which a message of the cluster begins, or "". The cluster may spell it in camel case, or
-// put "invalid" before it.
+// fieldOf returns the field whose name begins a message from the cluster, or "". The cluster may spell the name in camel case, or
+// put "invalid" before the name.
 func (e *entry) fieldOf(message string) string {
 	word, _, _ := strings.Cut(strings.TrimPrefix(message, "invalid "), " ")
 	word = strings.TrimSuffix(word, ":")

@@ -15,10 +15,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// keep is the value of a secret that stays as the cluster has it.
+// keep is the keyword that leaves a secret unchanged in the cluster.
 const keep = "keep"
 
-// maxSecretBytes allows for a bundle of CA certificates.
+// maxSecretBytes is the maximum size of a secret's file. It is large enough for a bundle of CA certificates.
 const maxSecretBytes = 1 << 20
 
 // source says where a secret comes from.
@@ -33,13 +33,14 @@ var sourceFields = []field[source]{
 	flag("optional", "If the file or the variable is missing, keep the cluster's secret.", func(s *source) *bool { return &s.optional }),
 }
 
-// secret describes a field whose value is outside the file. clean prepares the value. No error contains it.
+// secret describes a field whose value comes from another file or from an environment variable. clean validates and normalizes
+// the value. Errors never contain the value.
 func secret[T any](name, doc string, clean func(string) (string, error), at func(*T) *admin.Secret) field[T] {
 	return field[T]{
 		name: name, doc: doc + " Write {file: PATH}, {env: NAME} or keep.",
 		schema: object{"anyOf": []object{{"enum": []string{keep}}, objectSchema(sourceFields)}},
 		read: func(r *reader, e *entry, value ast.Node, to *T) error {
-			// An invalid secret is also kept, so that a dry run does not report the consequences of removing it.
+			// Keep is also set for an invalid secret, so that a dry run does not report the consequences of removing the secret.
 			at(to).Keep = true
 			if text, _ := config.Scalar(value); text == keep {
 				return nil
@@ -80,7 +81,7 @@ type missingError string
 
 func (e missingError) Error() string { return string(e) + "; supply it, or write keep" }
 
-// read returns the secret, which is not empty.
+// read returns the secret. An empty secret is an error.
 func (s source) read(dir string) (string, error) {
 	if (s.file == "") == (s.env == "") {
 		return "", errors.New("give either file or env")
@@ -109,7 +110,7 @@ func (s source) read(dir string) (string, error) {
 	return string(data), err
 }
 
-// oneLine removes the line ending of a password.
+// oneLine removes the line ending from a password, and refuses a password that is empty or has several lines.
 func oneLine(text string) (string, error) {
 	line := strings.TrimRight(text, "\r\n")
 	if line == "" || strings.Contains(line, "\n") {

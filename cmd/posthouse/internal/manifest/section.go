@@ -51,7 +51,8 @@ func mapping[T any](name, doc string, fields []field[T], at func(*admin.Manifest
 	}
 }
 
-// list describes a section whose entries are those of one list in the manifest. kind names an entry in errors.
+// list describes a section whose entries correspond to one slice in admin.Manifest. kind is what errors call an entry, such as
+// "role".
 func list[T any](name, kind, doc string, fields []field[T], at func(*admin.Manifest) *[]T) section {
 	add := func(r *reader, v T, _ *entry) bool {
 		entries := at(&r.file.Manifest)
@@ -61,8 +62,8 @@ func list[T any](name, kind, doc string, fields []field[T], at func(*admin.Manif
 	return listOf(name, kind, doc, fields, add, func(m *admin.Manifest) []T { return *at(m) })
 }
 
-// listOf describes a section of entries. add stores one, and reports whether it is in the list that admin.Problem.Index
-// refers to.
+// listOf describes a section that is a list of entries. add stores an entry in the manifest, and reports whether the entry went
+// into the slice that admin.Problem.Index refers to. all returns the entries to write.
 func listOf[T any](name, kind, doc string, fields []field[T], add func(*reader, T, *entry) bool, all func(*admin.Manifest) []T) section {
 	read := func(r *reader, whole *entry, value ast.Node) {
 		if value.Type() == ast.NullType {
@@ -80,11 +81,11 @@ func listOf[T any](name, kind, doc string, fields []field[T], add func(*reader, 
 			readFields(r, e, item, fields, &v)
 			key := [2]string{e.name, ""}
 			if s, ok := any(v).(subscription); ok {
-				key[1] = s.Owner // each user has its own names
+				key[1] = s.Owner // two owners may use the same name
 			}
 			switch {
 			case fields[0].write(new(writer), &v) == "":
-				// It has no valid name, which readFields has reported.
+				// The entry has no valid name, and readFields has already reported that.
 			case first[key] != nil:
 				r.fail(e, e.position, fmt.Errorf("is also on line %d; put all its fields in one entry", first[key].position.Line))
 			default:
@@ -139,7 +140,7 @@ func Schema() []byte {
 	for _, s := range sections {
 		properties[s.name] = s.schema
 	}
-	encoded, _ := json.MarshalIndent(object{ // it has only strings, numbers and booleans
+	encoded, _ := json.MarshalIndent(object{ // cannot fail: all values are strings, numbers or booleans
 		"$schema":              "http://json-schema.org/draft-07/schema#",
 		"title":                "Posthouse manifest",
 		"description":          "The file of posthouse apply. A section that is absent is left alone.",

@@ -16,11 +16,11 @@ import (
 type writer struct {
 	text      strings.Builder
 	owner     string          // the kind and name of the entry that is being written
-	variables map[string]bool // those that secrets have taken
+	variables map[string]bool // the environment variables already assigned to secrets
 }
 
-// Format returns a manifest's sections as a file that Read accepts. It has an optional environment variable in place of
-// each secret.
+// Format returns a manifest's sections as a file that Read accepts. Each secret is replaced by a reference to an optional
+// environment variable.
 func Format(m *admin.Manifest) string {
 	w := &writer{variables: map[string]bool{}}
 	for _, s := range sections {
@@ -38,7 +38,7 @@ func JSON(m *admin.Manifest) (document any, err error) {
 	return document, err
 }
 
-// section writes a top-level key with its lines, or else with the value empty.
+// section writes a top-level key, followed by lines. If there are no lines, the key's value is the argument empty, such as "[]".
 func (w *writer) section(name, empty string, lines []string) {
 	if len(lines) == 0 {
 		fmt.Fprintf(&w.text, "%s: %s\n", name, empty)
@@ -61,11 +61,11 @@ var notInVariable = regexp.MustCompile(`[^A-Z0-9]+`)
 // variable returns the name of an environment variable for a secret of the current entry, such as USER_BILLING_PASSWORD.
 func (w *writer) variable(field string) string {
 	if field == "old-password" {
-		field = "password-old" // USER_BOB_OLD_PASSWORD belongs to the user bob-old
+		field = "password-old" // USER_BOB_OLD_PASSWORD would be the password of the user bob-old
 	}
 	base := notInVariable.ReplaceAllString(strings.ToUpper(w.owner+" "+field), "_")
 	name := base
-	// The users a.b and a-b must not share a password.
+	// Add a suffix if the name is taken. The users a.b and a-b would otherwise share a variable, and thus a password.
 	for n := 2; w.variables[name]; n++ {
 		name = base + "_" + strconv.Itoa(n)
 	}
@@ -79,10 +79,10 @@ var (
 	keyword = regexp.MustCompile(`^(?i:true|false|null|yes|no|on|off|y|n)$`)
 )
 
-// quote returns text as a YAML string, or "" if it is empty.
+// quote returns text as a YAML string, in quotes if necessary. It returns "" for an empty text.
 func quote(text string) string {
 	if text == "" || (plainText.MatchString(text) && !keyword.MatchString(text)) {
 		return text
 	}
-	return strconv.Quote(text) // YAML has all of Go's escapes
+	return strconv.Quote(text) // YAML supports all of Go's escapes
 }

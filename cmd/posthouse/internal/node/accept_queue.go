@@ -8,27 +8,33 @@ import (
 	"time"
 )
 
-// When a fleet reconnects, a node that began all handshakes at once would finish none within its timeout. So a client
-// listener queues its sockets, and begins handshakes only as fast as the node gets through them. A queued socket has no
-// goroutine, buffer or deadline.
+// When a fleet of clients reconnects, a node that began all handshakes at once would finish none within the handshake timeout. A
+// client listener therefore queues the accepted sockets, and begins handshakes only as fast as the node can process them. A
+// queued socket has no goroutine, buffer or deadline.
 //
-// A socket is busy while it waits for a processor: until its goroutine first reads, and while its password waits to be
-// hashed. A peer can prolong neither, so silent sockets and delayed logins hold up no one. But it can send its passwords
-// on thousands of silent sockets at once. So an overloaded listener does not stop: it begins handshakes more slowly than the
-// node finishes them, and the new logins take turns with that peer's.
+// The listener measures load by counting busy sockets. A socket is busy while it waits for a CPU: until the socket's goroutine
+// first reads, and again until the client's password or token has been verified. A peer cannot prolong either wait, so silent
+// sockets and delayed logins do not hold up other clients.
 //
-// A queued socket has not been read, so all clients of a proxy are one source here, even with the PROXY protocol.
+// However, a peer can open thousands of silent sockets, and then send passwords on all of them at once. An overloaded listener
+// therefore does not stop. It begins handshakes more slowly than the node finishes them, so that new logins are interleaved with
+// that peer's logins. For example, with 1,000 passwords waiting to be hashed, the listener begins one handshake after every 4
+// steps (stepsPerHandshake), until fewer than 32 sockets (maxBusy) are busy. One step is the first read of the previous new
+// socket, and the other 3 steps are finished hashes.
 //
-// The kernel's backlog would be a simpler queue, but it is strictly in order. One source could then delay all others. And
-// once the wait exceeded the clients' own timeout, the node would serve only clients that had timed out.
+// The queue is fair among source addresses. Nothing has been read from a queued socket, so all clients behind a proxy count as
+// one source here, even with the PROXY protocol.
+//
+// The kernel's backlog would be a simpler queue, but is strictly first in, first out. One source could then delay all others. And
+// once the wait exceeded the clients' own timeout, the node would serve only clients that had already timed out.
 
 const (
 	// maxBusy is the number of busy sockets at which a listener is overloaded.
 	maxBusy = 32
-	// stepsPerHandshake is how many sockets must cease to be busy before an overloaded listener begins a handshake.
-	// A handshake is busy at most twice, so the overload still shrinks.
+	// stepsPerHandshake is how many sockets must stop being busy before an overloaded listener begins another handshake. Each new
+	// handshake becomes busy at most twice, so the overload still shrinks.
 	stepsPerHandshake = 4
-	// minQueueTime is how long a socket has waited before a full queue closes it. Many clients have timed out by then.
+	// minQueueTime is how long a socket must have waited before a full queue may evict it. Many clients have timed out by then.
 	minQueueTime = 10 * time.Second
 )
 
@@ -37,19 +43,19 @@ type acceptQueue struct {
 	pooledListener
 	waiting    socketPool // guarded by pools.mu
 	busy       atomic.Int32
-	steps      atomic.Int32 // how often a socket has ceased to be busy since the last handshake began
-	newestNext bool         // only Accept uses it
-	eviction   *time.Timer  // fires when a full queue should look for a socket to close; reset under pools.mu
+	steps      atomic.Int32 // how often a socket has stopped being busy since the last handshake began
+	newestNext bool         // alternates between the newest and the oldest socket; used only by Accept
+	eviction   *time.Timer  // fires when a full queue should try to evict a socket; reset under pools.mu
 
 	start    sync.Once
-	mayTake  wakeup // a socket has arrived, or has ceased to be busy
-	mayFill  wakeup // a socket has left the queue
+	mayTake  wakeup // wakes Accept: a socket has arrived, or has stopped being busy
+	mayFill  wakeup // wakes fill: a socket has left the queue
 	failures chan error
 	stop     sync.Once
 	closed   chan struct{}
 }
 
-// wakeup makes one goroutine check its condition again.
+// wakeup signals one waiting goroutine to check its condition again.
 type wakeup chan struct{}
 
 func (w wakeup) send() {
@@ -70,7 +76,7 @@ func newAcceptQueue(l pooledListener) *acceptQueue {
 	return q
 }
 
-// Accept returns a queued socket as soon as the node has time for its handshake.
+// Accept returns a queued socket as soon as the node has capacity for another handshake.
 func (q *acceptQueue) Accept() (net.Conn, error) {
 	q.start.Do(func() { go q.fill() })
 	for {
@@ -83,7 +89,8 @@ func (q *acceptQueue) Accept() (net.Conn, error) {
 		}
 		select {
 		case <-q.mayTake:
-			// Go runs a woken goroutine first. Without yielding, new handshakes would starve the connections that have input.
+			// Go schedules a newly woken goroutine first. Yield, so that new handshakes do not starve the connections that have
+			// input.
 			runtime.Gosched()
 		case err := <-q.failures:
 			return nil, err
@@ -101,9 +108,10 @@ func (q *acceptQueue) next() *socket {
 	}
 	q.pools.mu.Lock()
 	defer q.pools.mu.Unlock()
-	// The iteration begins at a random source, so a source's chance does not grow with its sockets.
+	// Map iteration begins at a random source, so a source with many sockets is no more likely to be chosen than any other.
 	for _, source := range q.waiting.groups {
-		// The newest client has the most time left before it gives up. Taking the oldest in turn starves no one.
+		// Alternate between the newest socket, whose client has the most time left before its timeout, and the oldest socket, so
+		// that no client starves.
 		q.newestNext = !q.newestNext
 		if q.newestNext {
 			return source.Back().Value.(*socket)
@@ -113,7 +121,8 @@ func (q *acceptQueue) next() *socket {
 	return nil
 }
 
-// fill moves sockets from the kernel's backlog to the queue until the listener is closed, and then closes those that remain.
+// fill moves sockets from the kernel's backlog to the queue until the listener is closed. It then closes the sockets that are
+// still queued.
 func (q *acceptQueue) fill() {
 	defer q.closeWaiting()
 	for q.awaitRoom() {
@@ -157,11 +166,12 @@ func (q *acceptQueue) full() bool {
 }
 
 func (q *acceptQueue) fullLocked() bool {
-	// Beyond its first socket, the queue uses only descriptors that the handshake pool cannot.
+	// The queue always has room for one socket. Further sockets may use only the descriptors that exceed the handshake pool's
+	// ceiling, because the pool cannot use those.
 	return q.waiting.count > 0 && q.pool.descriptors() <= q.pool.ceiling
 }
 
-// overdue returns the socket to close now, or nil, and resets the eviction timer. It scans all sources.
+// overdue returns the socket to evict now, or nil, and resets the eviction timer. It scans all sources.
 func (q *acceptQueue) overdue() *socket {
 	q.pools.mu.Lock()
 	defer q.pools.mu.Unlock()
@@ -198,7 +208,7 @@ func (q *acceptQueue) Close() error {
 	return q.Listener.Close()
 }
 
-// setBusy records whether the socket waits for a processor.
+// setBusy records whether the socket is waiting for a CPU.
 func (c *socket) setBusy(busy bool) {
 	if c.queue == nil || c.busy.Swap(busy) == busy {
 		return

@@ -9,8 +9,9 @@ import (
 )
 
 // advertisedAddresses returns the addresses at which clients can reach this node, by URL scheme. The host comes from
-// amqp.advertise, or else from the listener's setting as written, because a certificate may name it. A loopback address
-// is useless on other machines, so it is included only if all nodes run on one.
+// amqp.advertise, or else from the listener's setting. The host is not resolved, because a certificate may be issued for that
+// name. A loopback address from a listener's setting is useless on other machines, so it is included only if all nodes run on one
+// machine.
 func (n *Node) advertisedAddresses() map[string]string {
 	a := &n.cfg.AMQP
 	host, _, _ := net.SplitHostPort(a.Advertise)

@@ -63,7 +63,7 @@ func (h allLevels) WithAttrs(attrs []slog.Attr) slog.Handler {
 	return allLevels{h.Handler.WithAttrs(attrs)}
 }
 
-// withFallback is a handler that passes a record to a second handler if the first fails, as on a full disk.
+// withFallback is a handler that passes a record to fallback if the embedded Handler fails, for example on a full disk.
 type withFallback struct {
 	slog.Handler
 	fallback slog.Handler

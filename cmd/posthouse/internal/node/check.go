@@ -9,8 +9,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint"
 )
 
-// Check makes the checks of Open that need neither the node's ports nor its data. It returns a summary of the
-// configuration, one topic per line.
+// Check validates the configuration as Open would, but skips the checks that need the node's ports or data. It returns a summary
+// of the configuration, with one subject per line.
 func Check(cfg *config.Config) ([]string, error) {
 	n := &Node{cfg: cfg, log: slog.New(slog.DiscardHandler)}
 	if err := n.setUpTLS(); err != nil {

@@ -8,37 +8,41 @@ import (
 )
 
 const (
-	// processFiles covers standard I/O, the runtime, the fixed listeners, and short reads of certificates and /proc.
+	// processFiles is the number of descriptors reserved for standard I/O, the runtime, the fixed listeners, and brief reads of
+	// certificates and /proc.
 	processFiles = 24
-	// The store gets a quarter of the limit, within these bounds.
+	// The store gets a quarter of the open file limit, within these bounds.
 	minStoreFiles, maxStoreFiles = 168, 1024
-	// minPeerFiles is the least that must remain for clients, routers and the admin API.
+	// minPeerFiles is the minimum number of descriptors that must remain for clients, routers and the admin API.
 	minPeerFiles = 64
-	// Connections between two cluster members, in each direction: per Raft group, and between their routers.
+	// The number of connections that a member opens to each other member: per Raft group, and between the two routers.
 	raftConnsPerGroup, routerConnsPerMember = 4, 8
 	// plannedMembers is the size of the cluster for which a member reserves descriptors from the start.
 	plannedMembers = 7
 )
 
-// descriptorBudget divides the process's open file limit. The fields from raft on are sizes of socket pools.
+// descriptorBudget divides the process's open file limit. raft and the fields below it are the sizes of socket pools.
 type descriptorBudget struct {
-	limit            int
-	nodes            int // the number of members, including this node, that it allows for
-	store            int
-	raft, members    int // connections that cluster members have dialed
-	clients          int
-	routers          int // edges, and routers outside the cluster
-	admin            int // for idle admin connections, and again for admin requests and metrics together
+	limit         int
+	nodes         int // the number of members that the budget allows for, including this node
+	store         int
+	raft, members int // connections from other members to the Raft port and to the router port
+	clients       int
+	routers       int // edges, and routers outside the cluster
+	// admin is the size of the pool for idle admin connections. The pools for running admin requests and for metrics get another
+	// admin/2 descriptors each.
+	admin            int
 	clientHandshakes int
-	peerHandshakes   int // for each of the Raft port and the router ports
+	peerHandshakes   int // the size of each of two pools: for the Raft port, and for the router ports
 	handshakeCeiling int // see socketPool.ceiling; 0 means maxHandshakes
 }
 
 // adminRequests returns the size of the pool for running admin requests.
 func (b descriptorBudget) adminRequests() int { return b.admin / 2 }
 
-// planDescriptors returns the budget with which a node starts. A member reserves descriptors for a cluster of plannedMembers,
-// or for as many as an eighth of the limit allows, so that clients cannot have taken them when the cluster grows.
+// planDescriptors returns the budget with which a node starts. A member reserves descriptors for future members, so that clients
+// cannot have taken those descriptors when the cluster grows. The reservation is for a cluster of plannedMembers, or for as many
+// additional members as fit into an eighth of the limit.
 func planDescriptors(cfg *config.Config, limit int) (descriptorBudget, error) {
 	configured := len(cfg.Cluster.Nodes)
 	for nodes := plannedMembers; nodes > configured && configured > 0; nodes-- {
@@ -52,13 +56,17 @@ func planDescriptors(cfg *config.Config, limit int) (descriptorBudget, error) {
 // raftConnsPerMember returns how many connections another member opens to the Raft port.
 func raftConnsPerMember(cfg *config.Config) int { return raftConnsPerGroup*(cfg.Cluster.Shards+1) + 2 }
 
-// filesPerMember returns the descriptors for another member: name lookups, and connections in both directions.
+// filesPerMember returns how many descriptors this node needs for each other member: for name lookups, and for connections in
+// both directions.
 func filesPerMember(cfg *config.Config) int {
 	return 4 + 2*(raftConnsPerMember(cfg)+routerConnsPerMember)
 }
 
-// divideDescriptors first reserves what the node needs for itself: the store, the cluster's connections in both
-// directions, and name lookups. It divides the remainder among the peers.
+// divideDescriptors returns the budget for a cluster of the given number of nodes. It first reserves what the node itself needs:
+// the store, the cluster's connections in both directions, and name lookups. The remainder is divided among the peers.
+//
+// For example, a standalone node with the default settings and a limit of 1,024 reserves 24 descriptors for the process and 256
+// for the store. Of the other 744, the admin API and metrics get 92, the handshake pools get 92, and clients get 560.
 func divideDescriptors(cfg *config.Config, limit, nodes int) (descriptorBudget, error) {
 	b := descriptorBudget{limit: limit, nodes: max(nodes, 1)}
 	others := b.nodes - 1
@@ -82,7 +90,8 @@ func divideDescriptors(cfg *config.Config, limit, nodes int) (descriptorBudget, 
 	b.clientHandshakes = min(rest/16, cfg.AMQP.MaxConnections/4+64, maxHandshakes)
 	b.peerHandshakes = min(rest/32, 256)
 	if others > 0 {
-		// Headroom for the half-open connections that a partition leaves, so that they rarely evict a live one.
+		// Leave headroom for the half-open connections that remain after a partition, so that a live connection is rarely
+		// evicted.
 		spare := min(rest/32, 1024)
 		b.raft += spare
 		b.members += spare

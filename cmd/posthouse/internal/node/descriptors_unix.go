@@ -4,8 +4,8 @@ package node
 
 import "syscall"
 
-// OpenFileLimit returns the process's limit on open files, or 0 if it is unknown. The Go runtime has already raised
-// the soft limit to the hard limit.
+// OpenFileLimit returns the process's limit on open files, or 0 if the limit is unknown. The Go runtime has already raised the
+// soft limit to the hard limit.
 func OpenFileLimit() int {
 	var limit syscall.Rlimit
 	if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &limit); err != nil {

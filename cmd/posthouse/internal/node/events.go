@@ -13,9 +13,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// eventPublisher publishes the subscription events of this node's leaders on admin.EventsAddress. It never blocks a
-// leader: an event that does not fit in the queue, or cannot be published in time, is dropped and counted. The leaders
-// also log every event.
+// eventPublisher publishes the subscription events of this node's leaders on admin.EventsAddress. It never blocks a leader: an
+// event that does not fit in the queue, or cannot be published within eventTimeout, is dropped and counted. The leaders also log
+// every event.
 type eventPublisher struct {
 	node    *Node
 	queue   chan admin.Event
@@ -27,7 +27,7 @@ type eventPublisher struct {
 
 const (
 	eventQueueSize = 4096
-	// eventTimeout is how long an event waits while the router does not know whether the address has durable
+	// eventTimeout is how long publish retries an event while the router does not know whether admin.EventsAddress has durable
 	// subscriptions.
 	eventTimeout       = 30 * time.Second
 	eventRetryInterval = 100 * time.Millisecond
@@ -42,7 +42,7 @@ func newEventPublisher(n *Node, registry prometheus.Registerer) *eventPublisher 
 	return e
 }
 
-// enqueue queues an event. It never blocks.
+// enqueue queues an event, or drops the event if the queue is full. It never blocks.
 func (e *eventPublisher) enqueue(event admin.Event) {
 	select {
 	case e.queue <- event:
@@ -51,7 +51,7 @@ func (e *eventPublisher) enqueue(event admin.Event) {
 	}
 }
 
-// start starts publishing. The router must have its store by then.
+// start starts publishing. The caller must already have given the router its store.
 func (e *eventPublisher) start() { e.wg.Go(e.run) }
 
 // Close stops publishing and discards the queued events.
@@ -74,7 +74,7 @@ func (e *eventPublisher) run() {
 func (e *eventPublisher) publish(event admin.Event) {
 	body, err := json.Marshal(event)
 	if err != nil {
-		panic("marshal an event: " + err.Error()) // unreachable: it holds only strings, numbers and times
+		panic("marshal an event: " + err.Error()) // unreachable: an Event holds only strings, numbers and times
 	}
 	message := amqp.Message{
 		Header: &amqp.Header{Durable: true, Priority: amqp.DefaultPriority},

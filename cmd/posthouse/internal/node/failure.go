@@ -13,20 +13,20 @@ import (
 	"github.com/posthouse/posthouse/waypoint"
 )
 
-// Damaged reports whether an error from Open means that the disk has failed or that its data is damaged. The node
-// will not start until an operator repairs that.
+// Damaged reports whether an error from Open means that the disk has failed or that the data is damaged. The node will not start
+// until an operator repairs the damage.
 func Damaged(err error) bool {
 	return !DiskIsSound(err) &&
 		(errors.Is(err, storage.ErrCorrupt) || errors.Is(err, raft.ErrInconsistent) || errors.Is(err, syscall.EIO))
 }
 
-// Misconfigured reports whether an error from Open or Run means that the configuration does not fit the data directory, or
-// that the directory's node is no longer a member. Restarting does not help.
+// Misconfigured reports whether an error from Open or Run means that the configuration does not match the data directory, or that
+// the node is no longer a member of the cluster. Restarting does not help.
 func Misconfigured(err error) bool {
 	return errors.Is(err, raft.ErrRemoved) || errors.Is(err, raft.ErrNoAddress) || errors.Is(err, waypoint.ErrShards)
 }
 
-// DiskIsSound reports whether an error from the store or a replica has a known cause other than the disk or its data.
+// DiskIsSound reports whether an error from the store or a replica has a known cause other than a failed disk or damaged data.
 func DiskIsSound(err error) bool {
 	return storage.IsDenied(err) || errors.Is(err, storage.ErrNewer)
 }
@@ -40,7 +40,8 @@ func dataError(cfg *config.Config, err error) error {
 	return fmt.Errorf("data: cannot use %s: %w", cfg.Data, WithRemedy(err))
 }
 
-// WithRemedy adds to an error from the data directory what the operator can do about it, if that is known.
+// WithRemedy appends advice for the operator to an error from the data directory. If no remedy is known, WithRemedy returns err
+// unchanged.
 func WithRemedy(err error) error {
 	var remedy string
 	switch {

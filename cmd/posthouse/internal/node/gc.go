@@ -10,24 +10,29 @@ import (
 	"github.com/posthouse/posthouse/router/common/memory"
 )
 
-// By default the Go runtime collects whenever the garbage is as large as the live heap. A busy node has a small live
-// heap and allocates quickly, so it would collect dozens of times per second. The node instead allows as much garbage
-// as it allocates in gcInterval, up to the headroom that its memory bound provides (memory.Garbage). A busy node therefore
-// collects rarely, and an idle node stays small. The soft limit (LimitMemory) overrides both, so the collector runs
-// more often as the node nears its bound.
+// By default the Go runtime collects whenever the garbage is as large as the live heap. A busy node has a small live heap and
+// allocates quickly, so the collector would run dozens of times per second. The node instead sets GOGC to allow one gcInterval's
+// worth of allocations as garbage, up to the headroom that the memory bound provides (memory.Garbage). A busy node therefore
+// collects less often, and an idle node stays small.
+//
+// For example, take a live heap of 16 MiB and a headroom of 32 MiB. A node that allocates 100 MiB per second may accumulate 32
+// MiB of garbage (GOGC=200), and an idle node only minGarbage, which is 8 MiB (GOGC=50).
+//
+// The soft memory limit (LimitMemory) overrides GOGC, so the collector runs more often as the node nears its memory bound.
 const (
 	gcInterval = time.Second
-	minGarbage = 8 << 20 // every collection has a fixed cost
+	minGarbage = 8 << 20 // in bytes; a minimum, because every collection has a fixed cost
 
-	// minGCPercent keeps a quiet node with a large heap, such as one with many connections, from scanning it often.
+	// minGCPercent keeps a quiet node with a large heap, such as a node with many connections, from scanning the heap often.
 	minGCPercent = 25
 
-	// The runtime never collects below this heap size times GOGC/100, so a smaller live heap counts as this large.
+	// The runtime never collects while the heap is below runtimeMinHeap * GOGC/100, so gcPercent rounds a smaller live heap up to
+	// runtimeMinHeap.
 	runtimeMinHeap = 4 << 20
 )
 
-// gcPercent returns the GOGC value for a heap of live bytes, in a process that allocates rate bytes per second. A heap
-// that is larger than the headroom takes longer to scan, so it may still double, as it does by default.
+// gcPercent returns the GOGC value for a heap of live bytes, in a process that allocates rate bytes per second. A heap that is
+// larger than headroom takes longer to scan, so such a heap may still double between collections, as with the default GOGC.
 func gcPercent(live, rate, headroom int64) int {
 	live = max(live, runtimeMinHeap)
 	garbage := max(min(int64(float64(rate)*gcInterval.Seconds()), max(headroom, live)), minGarbage)
@@ -43,13 +48,13 @@ func TuneGC(total int64) {
 	runtime.SetFinalizer(&gcTuner{headroom: memory.Garbage(total), last: time.Now()}, (*gcTuner).afterGC)
 }
 
-// gcTuner runs after each garbage collection. Nothing refers to it, so each collection runs its finalizer, which sets
-// the finalizer again.
+// gcTuner adjusts GOGC after each garbage collection. The gcTuner is unreachable, so every collection runs its finalizer,
+// afterGC, which registers itself again.
 type gcTuner struct {
 	headroom  int64
 	percent   int       // the current GOGC, or 0 before the first collection
-	last      time.Time // of the previous collection
-	allocated uint64    // bytes allocated until then
+	last      time.Time // the time of the previous collection
+	allocated uint64    // the total bytes allocated up to the previous collection
 }
 
 func (c *gcTuner) afterGC() {
@@ -62,7 +67,7 @@ func (c *gcTuner) afterGC() {
 	rate := float64(allocated-c.allocated) / max(now.Sub(c.last), time.Millisecond).Seconds()
 	c.last = now
 	c.allocated = allocated
-	var live uint64 // GOGC is a percentage of the heap and the roots
+	var live uint64 // includes stacks and globals, because GOGC applies to the heap plus the roots
 	for _, s := range samples[1:] {
 		live += s.Value.Uint64()
 	}

@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Host is the machine on which a node runs. A nil field means the real machine; only a simulation sets any.
+// Host is the machine on which a node runs. A nil field selects the real machine's behavior. Only simulations set these fields.
 type Host struct {
 	// Listen is like net.ListenConfig.Listen.
 	Listen func(ctx context.Context, network, address string) (net.Listener, error)
@@ -16,13 +16,14 @@ type Host struct {
 	Dial func(ctx context.Context, address string) (net.Conn, error)
 	// Now returns the wall clock's time.
 	Now func() time.Time
-	// Uptime returns the time since any origin. It must never run backward.
+	// Uptime returns the time since an arbitrary fixed origin. It must never run backward.
 	Uptime func() time.Duration
-	// Storage changes the settings of the store, such as its file system, before it is opened.
+	// Storage may change the store's settings, such as the file system, before the store is opened.
 	Storage func(*storage.Config)
 }
 
-// withDefaults fills in the real machine. Dial and Uptime stay nil, because each of their users has its own default.
+// withDefaults sets the nil fields to the real machine's functions. Dial and Uptime stay nil, because each component that uses
+// them has its own default.
 func (h Host) withDefaults() Host {
 	if h.Listen == nil {
 		h.Listen = new(net.ListenConfig).Listen

@@ -13,19 +13,19 @@ import (
 	"time"
 )
 
-// Package http bounds only the bytes of a request's header. But it keeps about 100 bytes for each line and for each name in a
-// list of trailers, however short. So a header could take half a MiB on each connection, without a login (G7). The types here
-// count the items of a header: its lines and commas.
+// Package http limits only the bytes of a request's header, but allocates about 100 bytes for each line and for each name in a
+// list of trailers, however short. A client without a login could therefore make a header take half a MiB on each connection
+// (G7). The types in this file also limit the number of items in a header, which they measure by counting lines and commas.
 
 const (
 	maxHeaderItems = 200
-	// headerTimeout bounds the TLS handshake of an HTTP connection, and then each header.
+	// headerTimeout is the time limit for the TLS handshake of an HTTP connection, and then for reading each request's header.
 	headerTimeout = 5 * time.Second
 )
 
 var errLongHeader = fmt.Errorf("the request's header has more than %d lines and commas", maxHeaderItems)
 
-// httpListener returns httpConns. Its server must call trackHeader as part of its ConnState.
+// httpListener wraps each accepted connection in an httpConn. The server's ConnState hook must call trackHeader.
 type httpListener struct{ net.Listener }
 
 // Accept implements net.Listener.
@@ -41,11 +41,11 @@ func (l httpListener) Accept() (net.Conn, error) {
 	return c, nil
 }
 
-// httpConn stops reading a header that is unfinished after maxHeaderItems. The server then responds with status 400.
+// httpConn fails a read if the header is still unfinished after maxHeaderItems. The server then responds with status 400.
 type httpConn struct {
 	net.Conn
 	pastHeader atomic.Bool
-	items      atomic.Int64 // since the header began
+	items      atomic.Int64 // lines and commas read since the header began
 }
 
 // trackHeader tells a connection of an httpListener whether the server is reading a header.
@@ -63,7 +63,8 @@ func (c *httpConn) Read(p []byte) (int, error) {
 	if c.pastHeader.Load() {
 		return c.Conn.Read(p)
 	}
-	// The items of a read may belong to the body. They count against the header only if the server asks for more of it.
+	// One read may return both the end of the header and the start of the body. The items of a read therefore count against the
+	// limit only if the server then reads again to complete the header.
 	if c.items.Load() > maxHeaderItems {
 		return 0, errLongHeader
 	}
@@ -72,7 +73,7 @@ func (c *httpConn) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// CloseWrite lets the server send a refusal to a client that is still writing. Both TCP and TLS connections have it.
+// CloseWrite lets the server send a refusal to a client that is still writing. Both TCP and TLS connections have this method.
 func (c *httpConn) CloseWrite() error { return c.Conn.(interface{ CloseWrite() error }).CloseWrite() }
 
 // NetConn returns the underlying connection.
@@ -84,8 +85,8 @@ type httpsConn struct {
 	secure *tls.Conn
 }
 
-// ConnectionState completes the handshake, as the server would for a bare *tls.Conn. The server calls it once, before it
-// reads. If the handshake fails, so does that read.
+// ConnectionState completes the TLS handshake, as the server would for a bare *tls.Conn. The server calls ConnectionState once,
+// before the first read. If the handshake fails, that read fails too.
 func (c httpsConn) ConnectionState() tls.ConnectionState {
 	ctx, cancel := context.WithTimeout(context.Background(), headerTimeout)
 	defer cancel()

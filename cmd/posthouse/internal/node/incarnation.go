@@ -11,8 +11,8 @@ import (
 	"time"
 )
 
-// nextIncarnation returns and persists a number that is higher than that of every earlier start, even if the clock has
-// gone back. It serves nodes without replicas; the others get their incarnation from storage.
+// nextIncarnation persists and returns a number that is higher than the incarnation of every earlier start, even if the clock has
+// been set back. Only nodes without replicas use nextIncarnation; members get their incarnation from package storage.
 func nextIncarnation(dir string, now time.Time) (uint64, error) {
 	path := filepath.Join(dir, "incarnation")
 	last := uint64(0)

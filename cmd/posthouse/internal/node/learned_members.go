@@ -16,31 +16,33 @@ import (
 	"github.com/posthouse/posthouse/waypoint"
 )
 
-// learnedMembers persists the member list that a node without replicas receives from the cluster. After a restart the
-// node thus trusts the members that were added, and none that were removed, whatever cluster.members says.
+// learnedMembers persists the member list that a node without replicas receives from the cluster. After a restart, the node
+// therefore trusts added members and distrusts removed members, regardless of cluster.members.
 type learnedMembers struct {
 	path             string
 	guard            *auth.Guard
 	log              *slog.Logger
 	changed          chan struct{}
 	saved            *auth.Members
-	mustDiscardCache bool // as saved
+	mustDiscardCache bool // storedMembers.MustDiscardCache, as last saved
 }
 
-// storedMembers is the content of the file.
+// storedMembers is the JSON content of the file at learnedMembers.path.
 type storedMembers struct {
 	auth.Members
-	MustDiscardCache bool `json:"misled,omitempty"` // the next start must discard the stored users and addresses; see auth.Guard.Misled
+	// MustDiscardCache means that the next start must discard the cached users and addresses; see auth.Guard.MustDiscardCache.
+	MustDiscardCache bool `json:"misled,omitempty"`
 }
 
-// ErrReopen is returned by Run on a node without replicas that has followed a removed member. The caller closes the node
-// and opens it again, which discards everything that the node has received from that member.
+// ErrReopen is returned by Run on a node without replicas that has followed a removed member's cluster. The caller must close the
+// node and open it again, which discards everything that the node has received from the removed member.
 var ErrReopen = errors.New("this node has followed a cluster that a removed member has formed")
 
-// membersRetry is the pause after a failed write.
+// membersRetry is the delay before a failed write of the member list is retried.
 const membersRetry = 10 * time.Second
 
-// loadMembers passes the list in dir, if there is one, to the guard.
+// loadMembers passes the member list that is stored in dir, if any, to guard. If the file has MustDiscardCache set, loadMembers
+// also discards the node's cache and clears the flag.
 func loadMembers(dir string, guard *auth.Guard, log *slog.Logger) (*learnedMembers, error) {
 	l := &learnedMembers{path: filepath.Join(dir, "members"), guard: guard, log: log, changed: make(chan struct{}, 1)}
 	switch text, err := os.ReadFile(l.path); {
@@ -57,7 +59,7 @@ func loadMembers(dir string, guard *auth.Guard, log *slog.Logger) (*learnedMembe
 			if err := waypoint.DiscardCache(dir); err != nil {
 				return nil, err
 			}
-			if err := l.save(); err != nil { // syncs the directory too
+			if err := l.save(); err != nil { // also syncs the directory, which makes the discard durable
 				return nil, err
 			}
 		}
@@ -69,7 +71,8 @@ func loadMembers(dir string, guard *auth.Guard, log *slog.Logger) (*learnedMembe
 	return l, nil
 }
 
-// run writes each new list until ctx is done. It returns ErrReopen as soon as the file records that the node was misled.
+// run saves each new member list until ctx is done. It returns ErrReopen as soon as the file records that the node must discard
+// its cache.
 func (l *learnedMembers) run(ctx context.Context) error {
 	var retry <-chan time.Time
 	for ctx.Err() == nil {
@@ -94,7 +97,8 @@ func (l *learnedMembers) save() error {
 	if m == l.saved {
 		return nil
 	}
-	mustDiscardCache := l.guard.MustDiscardCache() // read second: the Guard sets it before it changes the list
+	// Read the flag after the list, because the Guard sets the flag before changing the list.
+	mustDiscardCache := l.guard.MustDiscardCache()
 	text, err := json.Marshal(storedMembers{*m, mustDiscardCache})
 	if err == nil {
 		err = replaceFile(l.path, text)

@@ -16,14 +16,14 @@ import (
 )
 
 const (
-	// ownNameWait is how long a node waits at start for a host name that it must listen on.
+	// ownNameWait is how long a starting node waits for the host name of a listener to resolve to this machine.
 	ownNameWait     = 5 * time.Minute
 	ownNameRetry    = 500 * time.Millisecond
 	ownNameLogEvery = 30 * time.Second
 )
 
-// listenTCP listens on address, the value of the setting key. If the host is a name that does not resolve to an
-// address of this machine, listenTCP retries for ownNameWait: a pod's DNS record appears, or stops pointing to the
+// listenTCP listens on address, which is the value of the setting named key. If the host is a name that does not resolve to an
+// address of this machine, listenTCP retries for ownNameWait, because a pod's DNS record appears, or stops pointing to the
 // previous pod, only some time after the pod has started. bind is Host.Listen.
 func listenTCP(ctx context.Context, log *slog.Logger, key, address string,
 	bind func(ctx context.Context, network, address string) (net.Listener, error)) (net.Listener, error) {
@@ -70,7 +70,8 @@ func explainListenError(err error) error {
 	return err
 }
 
-// listen binds all ports. It runs first, so that a node that cannot get a port fails before it touches its data.
+// listen binds all ports. It runs before the store is opened, so that a node that cannot get a port fails without touching its
+// data.
 func (n *Node) listen(ctx context.Context) (err error) {
 	self, clustered := n.cfg.Self()
 	s := n.sockets
@@ -80,7 +81,8 @@ func (n *Node) listen(ctx context.Context) (err error) {
 		pool         *socketPool
 		wanted       bool
 	}{
-		// These come first, so that clients are refused, not left hanging, while the node waits for its name.
+		// Bind the cluster's ports first, so that clients are refused instead of hanging while the node waits for its host name
+		// to resolve.
 		{"cluster.nodes, router", n.cfg.Cluster.BindAddress(self.Router), &n.routerListener, &s.routerHandshakes, clustered},
 		{"cluster.nodes, raft", n.cfg.Cluster.BindAddress(self.Raft), &n.raftListener, &s.raftHandshakes, clustered},
 		{"amqp.listen", n.cfg.AMQP.Listen, &n.clientListener, &s.clientHandshakes, true},
@@ -116,7 +118,7 @@ func (n *Node) listen(ctx context.Context) (err error) {
 	return nil
 }
 
-// bind returns a listener whose sockets start in pool. Node.Close closes it.
+// bind returns a listener whose sockets start in pool. Node.Close closes the listener.
 func (n *Node) bind(ctx context.Context, pool *socketPool, key, address string) (net.Listener, error) {
 	l, err := listenTCP(ctx, n.log, key, address, n.host.Listen)
 	if err != nil {

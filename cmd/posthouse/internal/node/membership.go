@@ -15,17 +15,18 @@ import (
 	"github.com/posthouse/posthouse/router/common/auth"
 )
 
-// leavingInterval is how often a leaving member checks whether another one can serve its clients.
+// leavingInterval is how often a leaving member checks whether another member can take over its clients.
 const leavingInterval = 100 * time.Millisecond
 
-// membership applies the cluster's member list, raft.Roster, to the rest of a member: the routers that it trusts and
-// connects to, its socket pools, and whether it serves clients. Nodes without replicas use learnedMembers instead.
+// membership applies the cluster's member list, raft.Roster, to the other components of a member. The Roster determines which
+// routers the node trusts and connects to, the sizes of the socket pools, and whether the node serves clients. Nodes without
+// replicas use learnedMembers instead.
 type membership struct {
 	cfg     *config.Config
 	log     *slog.Logger
 	sockets *socketPools
 
-	roster     atomic.Pointer[raft.Roster] // the last one applied; at first, the members in cfg
+	roster     atomic.Pointer[raft.Roster] // the last Roster applied; initially the members in cfg
 	difference atomic.Pointer[string]      // see mismatch
 }
 
@@ -36,8 +37,8 @@ func newMembership(cfg *config.Config, sockets *socketPools, log *slog.Logger) *
 	return m
 }
 
-// follow applies the current Roster. It returns a function that applies the later ones until ctx is done or the node is
-// excluded from the cluster, and in that case returns the reason.
+// follow applies the current Roster, and returns a function that applies each later Roster. That function returns nil when ctx is
+// done, or the reason when the node is excluded from the cluster.
 func (m *membership) follow(source *raft.Node, guard *auth.Guard, r *router.Router) (run func(context.Context) error) {
 	update := func() <-chan struct{} {
 		roster, changed := source.Roster()
@@ -83,14 +84,15 @@ func (m *membership) apply(roster raft.Roster, formation string, guard *auth.Gua
 	r.SetPeers(peers)
 }
 
-// applyDrain decides whether the node serves clients. One that is leaving does so until another member can.
+// applyDrain decides whether the node serves clients. A leaving node keeps serving clients until another member can take over.
 func (m *membership) applyDrain(source *raft.Node, r *router.Router) {
 	self, _ := m.roster.Load().Node(m.cfg.Node)
 	r.SetDrained(self.Drained || (self.Leaving && !source.Irreplaceable()))
 }
 
-// raftCertificates returns the names whose certificates pass the TLS handshake on the Raft port. A node that has not
-// joined or is alone must notice members that it does not know, so it refuses other nodes only after their preamble.
+// raftCertificates returns the names whose certificates pass the TLS handshake on the Raft port. A node that has not joined a
+// cluster, or is the only member, must be able to detect calls from members that it does not know. Such a node accepts every
+// node's certificate, and refuses the caller only after reading the Raft preamble.
 func (m *membership) raftCertificates() []string {
 	if roster := m.roster.Load(); roster.Version == 0 || len(roster.Nodes) == 1 {
 		return anyNode()
@@ -98,9 +100,8 @@ func (m *membership) raftCertificates() []string {
 	return m.raftNames()
 }
 
-// raftNames returns the names whose certificates may open a connection to the Raft port. Besides the members, those are
-// the nodes in cluster.nodes, which may have a newer Roster, and the former members, which Raft only notifies of their
-// removal.
+// raftNames returns the names whose certificates may open a connection to the Raft port. These are the members; the nodes in
+// cluster.nodes, which may have a newer Roster; and the former members, which Raft only notifies of their removal.
 func (m *membership) raftNames() []string {
 	roster := m.roster.Load()
 	names := append(m.cfg.Cluster.Names(), roster.Removed...)
@@ -121,7 +122,7 @@ func (m *membership) addresses() (all []string) {
 // mismatch returns the result of describeMismatch for the current Roster.
 func (m *membership) mismatch() string { return *m.difference.Load() }
 
-// reportMismatch logs a difference between cluster.nodes and the committed Roster, once.
+// reportMismatch logs a warning if cluster.nodes differs from the committed Roster, unless the difference is unchanged.
 func (m *membership) reportMismatch(committed raft.Roster) {
 	text := describeMismatch(m.cfg, committed)
 	if before := m.difference.Swap(&text); text != *before && text != "" {
@@ -129,10 +130,11 @@ func (m *membership) reportMismatch(committed raft.Roster) {
 	}
 }
 
-// describeMismatch says how cluster.nodes differs from a Roster, with the remedies. It returns "" if they agree.
+// describeMismatch describes how cluster.nodes differs from roster, with the remedies. It returns "" if the two agree.
 func describeMismatch(cfg *config.Config, roster raft.Roster) string {
 	if len(roster.Nodes) == 0 {
-		// The cluster has not formed yet. After a restore, such a Roster has a version already.
+		// The cluster has not formed yet. Roster.Version cannot show that, because after a restore even an empty Roster has a
+		// version.
 		return ""
 	}
 	addresses := func(p raft.Peer) string {
@@ -142,7 +144,8 @@ func describeMismatch(cfg *config.Config, roster raft.Roster) string {
 	var parts []string
 	for _, p := range roster.Nodes {
 		switch c, listed := configured.Node(p.Name); {
-		case addresses(c) == addresses(p), p.Address == "" && len(roster.Nodes) == 1: // the latter gets its addresses when it grows
+		case addresses(c) == addresses(p), p.Address == "" && len(roster.Nodes) == 1:
+			// A sole member without an address is no mismatch, because the member gets its addresses when the cluster grows.
 		case !listed && p.Name == cfg.Node:
 			parts = append(parts, fmt.Sprintf("this node does not listen for other members, because cluster.nodes is empty: "+
 				"add name=%s,%s there and restart", p.Name, addresses(p)))

@@ -16,16 +16,17 @@ func budgetsOf(cfg *config.Config) memory.Budgets {
 	return memory.Divide(cfg.Memory, cfg.Cluster.Shards)
 }
 
-// LimitMemory sets the runtime's soft memory limit for a node with total bytes, unless the environment sets GOMEMLIMIT.
+// LimitMemory sets the runtime's soft memory limit for a node whose memory bound is total bytes, unless the environment sets
+// GOMEMLIMIT.
 func LimitMemory(total int64) {
 	if debug.SetMemoryLimit(-1) == math.MaxInt64 {
 		debug.SetMemoryLimit(memory.HeapLimit(total))
 	}
 }
 
-// FitMemory adapts the default of cfg.Memory to the machine and the cgroup's limit, and the default limits on connections
-// and links to cfg.Memory. It leaves values that the operator set unchanged, and logs a warning if the memory bound does
-// not fit.
+// FitMemory adapts the default of cfg.Memory to the machine's memory and the cgroup's limit. It then derives the default limits
+// on connections and links from cfg.Memory. Values that the operator has set stay unchanged. FitMemory logs a warning if
+// cfg.Memory exceeds the available memory.
 func FitMemory(cfg *config.Config, log *slog.Logger) {
 	host := hostMemory{available: math.MaxInt64}
 	if total, err := memlimit.FromSystem(); err == nil {
@@ -41,11 +42,11 @@ func FitMemory(cfg *config.Config, log *slog.Logger) {
 	fitMemory(cfg, host, log)
 }
 
-// hostMemory describes where a node runs. The sizes are in bytes.
+// hostMemory describes the memory of the machine on which a node runs. The sizes are in bytes.
 type hostMemory struct {
 	machine   int64  // 0 if unknown
 	available int64  // the machine's memory or the cgroup's limit, whichever is less
-	source    string // which of the two that is
+	source    string // where available comes from: "machine" or "cgroup"
 }
 
 func fitMemory(cfg *config.Config, host hostMemory, log *slog.Logger) {
@@ -75,8 +76,9 @@ func fitMemory(cfg *config.Config, host hostMemory, log *slog.Logger) {
 	}
 }
 
-// expectedConnections returns the number of client connections below which the open file limit deserves a warning. A
-// default that has grown with the memory is not a request of the operator.
+// expectedConnections returns how many client connections the operator can expect. The node logs a warning if the open file limit
+// allows fewer. A default that has grown with the memory does not raise this number, because the operator did not ask for more
+// connections.
 func expectedConnections(cfg *config.Config) int {
 	if cfg.MaxConnectionsSet {
 		return cfg.AMQP.MaxConnections

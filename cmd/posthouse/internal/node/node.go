@@ -55,7 +55,7 @@ type Node struct {
 	members                            *membership
 	followMembers                      func(context.Context) error // keeps the member list current until the node stops or is excluded
 
-	store                      *storage.Store // nil on a node without replicas, as is raft
+	store                      *storage.Store // store and raft are nil on a node without replicas
 	raft                       *raft.Node
 	router                     *router.Router
 	waypoint                   *waypoint.Waypoint
@@ -68,13 +68,13 @@ type Node struct {
 	stopping atomic.Bool
 }
 
-// Open opens the node's data and listeners; ctx bounds the wait for a disk that is full and for host names.
-// fatal ends the process and must not return.
+// Open opens the node's data directory and listeners. ctx limits the wait for space on a full disk, and for host names to
+// resolve. fatal must end the process, and must not return.
 func Open(ctx context.Context, cfg *config.Config, version string, log *slog.Logger, fatal func(string, error)) (*Node, error) {
 	return Host{}.Open(ctx, cfg, version, log, fatal)
 }
 
-// Open is like the function Open, for a node on h.
+// Open is like the package's function Open, but runs the node on the machine h.
 func (h Host) Open(ctx context.Context, cfg *config.Config, version string, log *slog.Logger, fatal func(string, error)) (*Node, error) {
 	n := &Node{cfg: cfg, host: h.withDefaults(), version: version, log: log, started: time.Now(), resolver: newResolver(log)}
 	if err := n.open(ctx, fatal); err != nil {
@@ -205,7 +205,7 @@ func (n *Node) newHTTPServer(h http.Handler) *http.Server {
 		Handler:           h,
 		ReadHeaderTimeout: headerTimeout,
 		ReadTimeout:       time.Minute,
-		WriteTimeout:      time.Minute, // streams extend it with each write
+		WriteTimeout:      time.Minute, // streaming responses extend the deadline with each write
 		IdleTimeout:       time.Minute,
 		MaxHeaderBytes:    auth.MaxJWTBytes + 8<<10,
 		ConnState:         n.sockets.trackHTTP,
@@ -225,8 +225,9 @@ func (n *Node) openRaft(ctx context.Context, registry prometheus.Registerer, fat
 	if n.store, err = storage.Open(ctx, sc); err != nil {
 		return dataError(cfg, err)
 	}
-	// Only a node without data can seed a cluster with its configured policy. A node with data must start even if the
-	// policy has a dead-letter chain, which earlier versions allowed. Check cannot see the data, so it allows chains too.
+	// Only a node without data can seed a cluster with the configured policy, so only such a node refuses dead-letter chains. A
+	// node with data must start even if the policy has a chain, which earlier versions allowed. Check cannot see the data, so
+	// Check allows chains too.
 	if isNew := len(n.store.Groups()) == 0; isNew {
 		if err := new(cfg.InitialPolicy()).CheckDeadLetterChains(); err != nil {
 			return fmt.Errorf("policies: %w", err)
@@ -289,8 +290,8 @@ func (n *Node) AMQPAddress() string { return n.clientListener.Addr().String() }
 // AdminAddress returns the host and port to which admin.listen is bound.
 func (n *Node) AdminAddress() string { return n.adminListener.Addr().String() }
 
-// SkipDrain makes Run disconnect all clients at once when it stops, instead of over amqp.drain. It may be called at any
-// time, and more than once.
+// SkipDrain makes Run disconnect all clients at once during shutdown, instead of gradually over the period amqp.drain. SkipDrain
+// may be called at any time, and more than once.
 func (n *Node) SkipDrain() { n.router.SkipDrain() }
 
 // Run serves until ctx is done, a listener fails, or the node is excluded from the cluster (see Misconfigured and
@@ -316,7 +317,7 @@ func (n *Node) Run(ctx context.Context) error {
 	if n.webListener != nil {
 		wg.Go(func() { webErr = serve("WebSockets", n.web.http, n.webListener) })
 	}
-	// The member list stays current during a slow shutdown.
+	// Follow the member list until the router has stopped, so that the list stays current during a slow shutdown.
 	following, stopFollowing := context.WithCancel(context.WithoutCancel(ctx))
 	wg.Go(func() {
 		switch excluded = n.followMembers(following); {
@@ -328,7 +329,7 @@ func (n *Node) Run(ctx context.Context) error {
 		default:
 			n.log.Error("this node is no longer a member of the cluster, and stops", "error", excluded)
 		}
-		n.SkipDrain() // the clients get no durable service here
+		n.SkipDrain() // this node can no longer serve durable messages to its clients
 		cancel()
 	})
 	wg.Go(func() { n.certGroup.Watch(ctx, certPollInterval) })
@@ -359,7 +360,8 @@ func (n *Node) drain() {
 	}
 }
 
-// Close releases everything that Open acquired, each component before those that it depends on. Run must have returned.
+// Close releases everything that Open acquired, and closes each component before the component's dependencies. Run must have
+// returned.
 func (n *Node) Close() error {
 	ctx, cancel := context.WithTimeout(context.Background(), n.cfg.ShutdownTimeout)
 	defer cancel()

@@ -11,11 +11,11 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// OpenStore opens the data directory of a node that is not running, and creates it if it is missing. The caller closes
-// the store. fatal ends the process and must not return.
+// OpenStore opens the data directory of a node that is not running, and creates the directory if necessary. The caller must close
+// the store. fatal must end the process, and must not return.
 //
-// If the process runs as root and the directory belongs to another user, OpenStore first makes the process that user,
-// so that the node can open every file that is written. Open other files, such as a backup, before calling it.
+// If the process runs as root and the directory belongs to another user, OpenStore first switches the process to that user, so
+// that the node can later open every file that is written. Open other files, such as a backup, before calling OpenStore.
 func OpenStore(ctx context.Context, cfg *config.Config, log *slog.Logger, fatal func(string, error)) (*storage.Store, error) {
 	return openOffline(ctx, cfg, storageConfig(cfg, log, fatal))
 }
@@ -36,11 +36,11 @@ func openOffline(ctx context.Context, cfg *config.Config, sc storage.Config) (*s
 	return store, nil
 }
 
-// storageConfig returns the settings of the data directory that apply whether or not the node runs.
+// storageConfig returns the storage settings that a running node and the offline commands have in common.
 func storageConfig(cfg *config.Config, log *slog.Logger, fatal func(string, error)) storage.Config {
-	const memtables = 4 // any traffic fills them all eventually
+	const memtables = 4 // budget for every memtable, because any traffic eventually fills them all
 	budgets := budgetsOf(cfg)
-	groups := int64(cfg.Cluster.Shards) + 1 // with meta
+	groups := int64(cfg.Cluster.Shards) + 1 // the shards and meta
 	return storage.Config{
 		Dir: cfg.Data, Cluster: cfg.Cluster.ID, Node: cfg.Node, Logger: log.With("part", "storage"), Fatal: fatal,
 		Reserve: cfg.Disk.Reserve, WarnSpace: cfg.Disk.Warn, LowSpace: cfg.Disk.Low, FullSpace: cfg.Disk.Full,

@@ -11,8 +11,8 @@ import (
 	"syscall"
 )
 
-// becomeOwner makes a root process the user and group that own dir, or its nearest parent if dir does not exist.
-// Changing the files' owner afterwards would not cover a command that is interrupted.
+// becomeOwner switches a root process to the user and group that own dir, or that own the nearest existing parent of dir.
+// Changing the files' owner afterward would not be enough, because an interrupted command would leave files that belong to root.
 func becomeOwner(dir string) error {
 	if os.Geteuid() != 0 {
 		return nil

@@ -14,22 +14,22 @@ import (
 	"github.com/pires/go-proxyproto"
 )
 
-// A connection from a trusted proxy must begin with a PROXY header, version 1 or 2, which gives the client's address.
-// If the header were optional, a client could send its own through a proxy that sends none.
+// A connection from a trusted proxy must begin with a PROXY header, version 1 or 2, which gives the client's address. If the
+// header were optional, a client could send a forged header through a proxy that sends none.
 //
-// The header is read on first use, by the connection's own goroutine, so a silent proxy does not block Accept. The
-// address serves for logs and for telling sources apart, and grants nothing. The header's destination is ignored,
-// because the check against DNS rebinding depends on the real local address.
+// The connection's own goroutine reads the header on first use, so a silent proxy does not block Accept. The client's address is
+// used for logs and for telling sources apart, and grants no permissions. The header's destination address is ignored, because
+// the check against DNS rebinding depends on the real local address.
 //
-// The library's net.Conn is not used: it would hide writev and the socket options from package endpoint.
+// We do not use proxyproto.Conn, because that wrapper would hide writev and the socket options from package endpoint.
 
 const proxyHeaderTimeout = 5 * time.Second
 
 // proxyHeader is the result of reading the PROXY header of a socket.
 type proxyHeader struct {
 	once   sync.Once
-	client net.Addr // nil if the header names none, as in the proxy's own health checks
-	rest   []byte   // read along with the header, and not yet returned by socket.Read
+	client net.Addr // nil if the header names no client, as in the proxy's own health checks
+	rest   []byte   // bytes that were read beyond the header, and that socket.Read has not yet returned
 	err    error
 }
 
@@ -38,12 +38,13 @@ func isTrustedProxy(proxies []netip.Prefix, peer net.Addr) bool {
 	return slices.ContainsFunc(proxies, func(p netip.Prefix) bool { return p.Contains(ip) })
 }
 
-// awaitProxyHeader returns c.proxy, which must not be nil, once it is filled in. A bad header closes the socket.
+// awaitProxyHeader reads the PROXY header on the first call, and returns c.proxy, which must not be nil. If the header is
+// invalid, the socket is closed.
 func (c *socket) awaitProxyHeader() *proxyHeader {
 	h := c.proxy
 	h.once.Do(func() {
 		c.setBusy(false)
-		// A deadline would overwrite that of the socket's user.
+		// Use a timer, because a read deadline would overwrite the deadline that the socket's user has set.
 		timeout := time.AfterFunc(proxyHeaderTimeout, func() { c.Close() })
 		defer timeout.Stop()
 		if h.err = h.read(c.TCPConn); h.err != nil {
@@ -92,7 +93,8 @@ func (c *socket) readProxied(p []byte) (int, error) {
 	return n, nil
 }
 
-// RemoteAddr returns the client's address. On a connection from a trusted proxy, it waits for the PROXY header.
+// RemoteAddr returns the client's address. On a connection from a trusted proxy, RemoteAddr blocks until the PROXY header is
+// read.
 func (c *socket) RemoteAddr() net.Addr {
 	if c.proxy != nil && c.awaitProxyHeader().client != nil {
 		return c.proxy.client

@@ -15,31 +15,31 @@ import (
 	"github.com/posthouse/posthouse/waypoint"
 )
 
-// Recovery recovers a cluster from the data directory of a node that is not running. Call Preview, then Run. On
-// the other survivors, call Export.
+// Recovery recovers a cluster from the data directory of a node that is not running. Call Preview, then Run. To include the data
+// of other surviving members, first call Export on each of them, and pass the files in Imports.
 type Recovery struct {
 	Config  *config.Config
 	Log     *slog.Logger
 	Fatal   func(string, error) // ends the process and must not return
-	Imports []*ShardFile        // what was exported from the other survivors
-	// Progress receives the name of a step, and its bytes that are done; total is an estimate. Applying receives the log
-	// entries applied.
+	Imports []*ShardFile        // the exports of the other surviving members
+	// Progress is called with the name of a step and the number of bytes that the step has processed; total is an estimate.
+	// Applying is called with the number of log entries that have been applied.
 	Progress func(step string, done, total int64)
 	Applying func(done, total uint64)
 }
 
 // RecoveryPreview is the outcome that a recovery would have.
 type RecoveryPreview struct {
-	raft.Assessment // with a replica for every group
-	// Report is nil if groups must be imported, because they may not fit into memory.
+	raft.Assessment // Replicas has an entry for every group
+	// Report is nil if groups must be imported. Preview then skips the recovery in memory, because the groups may not fit.
 	Report      *waypoint.RecoveryReport
-	ImportBytes int64 // the size of those groups, without compression
+	ImportBytes int64 // the uncompressed size of the groups to import
 
 	identity storage.Identity
 }
 
-// Preview verifies the directory and the imports, contacts the other members, and if possible performs the recovery in
-// memory. It changes nothing.
+// Preview verifies the data directory and the imports, contacts the other members, and if possible performs the recovery in
+// memory. It changes nothing on disk.
 func (r Recovery) Preview(ctx context.Context) (p RecoveryPreview, err error) {
 	dialer := &Node{cfg: r.Config, log: r.Log, resolver: newResolver(r.Log)}
 	defer dialer.resolver.close()
@@ -81,9 +81,9 @@ func (r Recovery) Preview(ctx context.Context) (p RecoveryPreview, err error) {
 	return p, err
 }
 
-// measureImports sets p.ImportBytes, and adds an objection if they do not fit.
+// measureImports sets p.ImportBytes. If the imports do not fit on the disk, measureImports also sets p.RefusalReason.
 func (r Recovery) measureImports(store *storage.Store, p *RecoveryPreview) error {
-	var freed int64 // by the copies that are replaced
+	var freed int64 // the size of the local copies that the imports replace
 	for _, a := range p.Replicas {
 		if a.Source == 0 {
 			continue
@@ -115,10 +115,10 @@ func (p RecoveryPreview) missing() (groups []uint32) {
 	return groups
 }
 
-// Run performs the recovery that p describes. It gives up the groups that p shows as absent or damaged, so the caller
-// must have the operator's consent to that.
+// Run performs the recovery that p describes. The data of the groups that p shows as absent or damaged is lost, so the caller
+// must first get the operator's consent.
 func (r Recovery) Run(ctx context.Context, p RecoveryPreview) (report waypoint.RecoveryReport, err error) {
-	if p.Damaged { // the preview has reported it
+	if p.Damaged { // the preview has already reported the damage
 		r.Log = slog.New(slog.DiscardHandler)
 	}
 	store, err := OpenStore(ctx, r.Config, r.Log, r.Fatal)
@@ -129,12 +129,12 @@ func (r Recovery) Run(ctx context.Context, p RecoveryPreview) (report waypoint.R
 	if id := store.Identity(); id.Replica != p.identity.Replica || id.Epoch != p.identity.Epoch {
 		return report, fmt.Errorf("%s has been used since it was checked; run the command again", r.Config.Data)
 	}
-	if p.Damaged { // Open does not find all damage
+	if p.Damaged { // verify again, because opening the store does not find all damage
 		if err := r.verify(ctx, store); err != nil {
 			return report, err
 		}
 	}
-	// The node would start with its cached policy, in which the broker rules are still enabled.
+	// The node would otherwise start with the cached policy, in which the broker rules are still enabled.
 	if err := waypoint.DiscardCache(r.Config.Data); err != nil {
 		return report, err
 	}
@@ -160,9 +160,9 @@ func (r Recovery) config(store *storage.Store) waypoint.RecoveryConfig {
 
 // openReadOnly opens the directory so that all changes stay in memory.
 func (r Recovery) openReadOnly(ctx context.Context) (*storage.Store, error) {
-	sc := storageConfig(r.Config, slog.New(slog.DiscardHandler), r.Fatal) // the command reports the damage
+	sc := storageConfig(r.Config, slog.New(slog.DiscardHandler), r.Fatal) // no log, because the command reports any damage
 	sc.DryRun = true
-	sc.ExportIdle = math.MaxInt64 // an export pins nothing here, and may wait for a pipe
+	sc.ExportIdle = math.MaxInt64 // Never close an idle export, because the export pins no disk space here and may be waiting for a pipe.
 	var err error
 	if sc.Dir, err = filepath.Abs(sc.Dir); err != nil {
 		return nil, err
@@ -177,7 +177,7 @@ func (r Recovery) verify(ctx context.Context, store *storage.Store) error {
 	return nil
 }
 
-// counter returns a function that adds to the progress of a step.
+// counter returns a function that adds bytes to a step's running total, and reports the total to r.Progress.
 func (r Recovery) counter(step string, total int64) func(bytes int) {
 	var done int64
 	return func(bytes int) {

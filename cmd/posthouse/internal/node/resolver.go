@@ -15,40 +15,43 @@ import (
 const (
 	// freshLookupWait is how long a dial waits for a lookup before it falls back to the last known addresses.
 	freshLookupWait = 100 * time.Millisecond
-	// minDialTime is the least time that one of a host's addresses gets before the next one is tried.
+	// minDialTime is the minimum time that dial spends on each address of a host before timing out and trying the next address.
 	minDialTime = 500 * time.Millisecond
 )
 
-// redirectsEnv lets tests put a proxy between two members, although all nodes know a member by the same address. It
-// names a directory of symbolic links. A link's name is an address, and its target is the address to dial instead.
+// redirectsEnv lets tests put a proxy between two members, although all nodes know a member by the same address. The variable
+// names a directory of symbolic links. A link's name is an address, and the link's target is the address to dial instead.
 const redirectsEnv = "POSTHOUSE_TEST_REDIRECTS"
 
 // resolver dials other nodes without making the cluster depend on a working name server.
 //
-// A net.Dialer resolves the name within the dial's deadline. Raft and the router give a dial one to three seconds,
-// so with a slow name server no dial would ever succeed. Here a lookup outlives the dial that started it and leaves
-// its result for the next dial. Every dial starts a lookup unless one is running, so a node that moves is found as
-// soon as the name server knows. A failed lookup keeps the last known addresses: they are safe to try, because nodes
-// identify each other in their handshakes.
+// A net.Dialer resolves the name within the dial's deadline. Raft and the router give a dial one to three seconds, so with a slow
+// name server no dial would ever succeed. Here a lookup outlives the dial that started it, and caches the result for the next
+// dial. For example, if the name server takes 5 s, the first dials time out. Once the lookup has finished, each dial waits at
+// most 100 ms (freshLookupWait) for a fresh result, and then uses the cached addresses.
+//
+// Every dial starts a lookup unless a lookup is already running, so a node that moves is found as soon as the name server has the
+// new address. A failed lookup keeps the last known addresses. Stale addresses are safe to try, because nodes identify each other
+// in their handshakes.
 type resolver struct {
 	lookup    func(ctx context.Context, host string) ([]string, error)
 	log       *slog.Logger
 	redirects string // see redirectsEnv
 
-	ctx     context.Context // of lookups
+	ctx     context.Context // the context of all lookups
 	cancel  context.CancelFunc
 	lookups sync.WaitGroup
 
 	mu    sync.Mutex
-	hosts map[string]*hostEntry // only names from the configuration
+	hosts map[string]*hostEntry // bounded, because the names come only from the configuration and the member list
 }
 
-// hostEntry is the state of one name. resolver.mu guards it.
+// hostEntry is the lookup state of one host name. It is guarded by resolver.mu.
 type hostEntry struct {
 	addrs   []string      // from the last successful lookup
-	err     error         // of the last lookup
+	err     error         // the error of the last lookup
 	done    chan struct{} // closed when the running lookup ends; nil if none is running
-	started time.Time     // of the running lookup
+	started time.Time     // when the running lookup began
 }
 
 func newResolver(log *slog.Logger) *resolver {
@@ -57,7 +60,7 @@ func newResolver(log *slog.Logger) *resolver {
 	return r
 }
 
-// close cancels the running lookups and waits for them.
+// close cancels the running lookups and waits until they have ended.
 func (r *resolver) close() {
 	r.mu.Lock()
 	r.cancel()
@@ -71,15 +74,14 @@ func isHostName(host string) bool {
 	return host != "" && err != nil
 }
 
-// prefetch starts a lookup for a host:port, so that its addresses are known if the name server fails before the
-// first dial.
+// prefetch starts a lookup for a host:port, so that the addresses are cached in case the name server fails before the first dial.
 func (r *resolver) prefetch(address string) {
 	if host, _, _ := net.SplitHostPort(address); isHostName(host) {
 		r.refresh(host)
 	}
 }
 
-// refresh starts a lookup of host unless one is running, and returns a copy of the host's entry.
+// refresh starts a lookup of host unless a lookup is already running, and returns a copy of the host's entry.
 func (r *resolver) refresh(host string) hostEntry {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -41,8 +41,8 @@ func CheckRestore(cfg *config.Config, h backup.Header, dataBytes int64) error {
 	return nil
 }
 
-// CheckPeersEmpty returns an error if another node in cluster.nodes is running with data, so that a restored node could
-// not form a cluster. It cannot know about nodes that are stopped or unreachable.
+// CheckPeersEmpty returns an error if another node in cluster.nodes is running with data, because a restored node could then not
+// form a cluster. Nodes that are stopped or unreachable cannot be checked.
 func CheckPeersEmpty(ctx context.Context, cfg *config.Config, log *slog.Logger) error {
 	if len(cfg.Cluster.Nodes) < 2 {
 		return nil
@@ -61,9 +61,9 @@ func CheckPeersEmpty(ctx context.Context, cfg *config.Config, log *slog.Logger) 
 	return context.Cause(ctx)
 }
 
-// Restore fills the node's empty data directory from a backup, and makes it the first member of a new cluster. The caller
-// should have verified the backup. progress is called with the size of each chunk. If Restore fails, the node does not
-// start until a restore has succeeded. See OpenStore for fatal and for the process's user.
+// Restore fills the node's empty data directory from a backup, and makes the node the first member of a new cluster. The caller
+// should have verified the backup. progress is called with the size of each chunk. If Restore fails, the node does not start
+// until a restore has succeeded. As with OpenStore, fatal must not return, and a root process switches to the directory's owner.
 func Restore(ctx context.Context, cfg *config.Config, r *backup.Reader, progress func(bytes int), log *slog.Logger,
 	fatal func(string, error)) (report waypoint.RecoveryReport, err error) {
 	if err := CheckRestore(cfg, r.Header, 0); err != nil {

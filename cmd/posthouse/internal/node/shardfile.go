@@ -13,10 +13,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/backup"
 )
 
-// Export verifies the directory, and writes its undamaged groups as a shard export. It changes nothing in the directory.
-// version is recorded in the header.
+// Export verifies the data directory, and writes the undamaged groups as a shard export. It changes nothing in the directory.
+// version is recorded in the export's header.
 //
-// create must open the output and call write. It runs once the process has become the directory's owner.
+// create must open the output and call write. Export calls create after the process has switched to the directory's owner (see
+// OpenStore).
 func (r Recovery) Export(ctx context.Context, version string, create func(write func(io.Writer) error) error) (h backup.Header, err error) {
 	store, err := r.openReadOnly(ctx)
 	if err != nil {
@@ -40,7 +41,7 @@ func (r Recovery) writeGroups(ctx context.Context, out io.Writer, store *storage
 	var total int64
 	for _, id := range h.Export.Groups {
 		if state, err := store.State(id); err == nil {
-			size, _, _ := state.DiskUsage() // only for the progress
+			size, _, _ := state.DiskUsage() // errors are ignored, because the size is only for the progress report
 			total += size
 		}
 	}
@@ -62,10 +63,10 @@ type ShardFile struct {
 	file   *os.File
 	size   int64
 	header backup.Header
-	sizes  map[uint32]int64 // of the groups, without compression; set by verify
+	sizes  map[uint32]int64 // the uncompressed size of each group; set by verify
 }
 
-// OpenShardFile opens a shard export and checks its header. The caller must close it.
+// OpenShardFile opens a shard export and checks the header. The caller must close the ShardFile.
 func OpenShardFile(path string) (*ShardFile, error) {
 	info, err := os.Stat(path)
 	if err != nil {
@@ -103,7 +104,8 @@ func (f *ShardFile) readHeader() error {
 	return f.header.CheckFeatureLevel()
 }
 
-// verify reads the whole file, so that no copy is discarded for one that cannot be imported.
+// verify reads and checks the whole file, so that the recovery does not discard a local copy of a group in favor of a copy that
+// cannot be imported.
 func (f *ShardFile) verify(ctx context.Context, progress func(step string, done, total int64)) error {
 	f.sizes = map[uint32]int64{}
 	in := f.contents()

@@ -10,24 +10,28 @@ import (
 	"github.com/posthouse/posthouse/router/common/auth"
 )
 
-// A pool that is open to anyone sorts its sockets into groups, by all that is known of their peers. When it is full, it
-// closes the oldest socket of its largest group. So a flood displaces its own sockets, and not those of another source,
-// of another user, or of a client that has come further in its handshake.
+// A pool that unauthenticated peers can enter (socketPool.open) sorts its sockets into groups, by everything that is known about
+// the peer: the source address, the stage of the handshake, and the user. A full pool evicts the oldest socket of the largest
+// group. A flood therefore evicts its own sockets, and not the sockets of another source, of another user, or of a client that is
+// further along in the handshake.
+//
+// For example, if a full pool holds 2,000 silent sockets from one address and 48 sockets of other clients, each new connection
+// evicts the oldest of the 2,000.
 
-// socketGroup is what is known of a socket's peer.
+// socketGroup is what is known about a socket's peer. Sockets with equal values form a group.
 type socketGroup struct {
 	source netip.Prefix
 	stage  socketStage
-	user   string // from stageNamed on; empty for an unknown user
+	user   string // set from stageNamed on; empty for an unknown user
 }
 
 type socketStage uint8
 
 const (
 	stageSilent    socketStage = iota
-	stageSentData              // has sent something
-	stageRequested             // has sent the whole header of an HTTP request
-	stageNamed                 // has named a user, and may be waiting for its turn to log in
+	stageSentData              // the peer has sent data
+	stageRequested             // the peer has sent the whole header of an HTTP request
+	stageNamed                 // the peer has named a user, and the login may be queued
 	stageLoggedIn
 )
 
@@ -38,7 +42,7 @@ func (p *socketPool) groupOf(c *socket) socketGroup {
 	return socketGroup{}
 }
 
-// enterPoolLocked makes the socket, which is in no pool, the newest of its group in p.
+// enterPoolLocked adds the socket to p, as the newest socket of its group. The socket must not be in any pool.
 func (c *socket) enterPoolLocked(p *socketPool) {
 	if p.groups == nil {
 		p.groups = map[socketGroup]*list.List{}
@@ -73,7 +77,7 @@ func (c *socket) leavePoolLocked() {
 	c.pool = nil
 }
 
-// victim returns the socket that a full pool closes next, and the size of its group.
+// victim returns the socket that a full pool evicts next, and the size of that socket's group.
 func (p *socketPool) victim() (victim *socket, groupSize int) {
 	for _, group := range p.groups {
 		oldest := group.Front().Value.(*socket)
@@ -86,7 +90,7 @@ func (p *socketPool) victim() (victim *socket, groupSize int) {
 	return victim, groupSize
 }
 
-// regroup applies a change to the socket's group.
+// regroup applies change to c.group, and moves the socket to the end of the resulting group in the same pool.
 func (c *socket) regroup(change func(*socketGroup)) {
 	c.pools.mu.Lock()
 	defer c.pools.mu.Unlock()
@@ -111,8 +115,9 @@ func (c *socket) setStage(stage socketStage, user string) {
 
 type socketKey struct{}
 
-// socketContext returns the context for the logins and requests of a connection. A login reports its progress through
-// it. It also stops waiting when the socket is evicted, so the pools bound the memory of waiting logins.
+// socketContext returns the context for the logins and requests of a connection. A login reports its progress through the
+// context. The context is canceled when the socket is evicted, which ends a waiting login, so the pools also bound the memory of
+// waiting logins.
 func socketContext(ctx context.Context, nc net.Conn) context.Context {
 	c := unwrapSocket(nc)
 	if c == nil {

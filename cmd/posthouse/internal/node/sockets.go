@@ -18,34 +18,41 @@ import (
 	"github.com/posthouse/posthouse/router/common/auth"
 )
 
-// Every accepted socket belongs to exactly one pool until it is closed, and every pool has a capacity (see
-// descriptors.go). That bounds the file descriptors that peers can make a node use, and a flood of one kind of
+// Every accepted socket belongs to exactly one pool until the socket is closed, and every pool has a capacity (see
+// descriptors.go). The pools thus bound the file descriptors that peers can make a node use, and a flood of one kind of
 // connection cannot take the descriptors of another kind or of the store.
 //
-// A socket starts in its listener's handshake pool. Anyone can open sockets and stay silent, so a full handshake pool
-// closes a socket to make room; socket_groups.go says which. After its handshake, the socket moves to
-// the pool for its kind of peer. The pools for clients and routers refuse newcomers when they are full. The pools for
-// cluster members close their oldest socket instead, so that half-open connections cannot keep a member out.
+// A socket moves through the pools as follows:
+//  1. Under overload, a client's socket first waits in the listener's queue (accept_queue.go).
+//  2. The socket enters the listener's handshake pool. Anyone can open sockets and stay silent, so a full handshake pool evicts
+//     (closes) a socket to make room. socket_groups.go describes how the victim is chosen.
+//  3. After the handshake, the socket moves to the pool for its kind of peer. The pools for clients and routers refuse new
+//     sockets when full. The pools for cluster members evict their oldest socket instead, so that half-open connections cannot
+//     lock out a member.
 //
-// Under overload, a client's socket first waits in its listener's queue (accept_queue.go).
+// A handshake pool can borrow the unused capacity of the pool that follows it. For example, with 46 descriptors for client
+// handshakes and 560 for clients, of which 500 are in use, up to 106 handshakes can be in progress.
 //
-// An admin connection can be evicted too, except while package httpapi runs its request.
+// An admin connection can be evicted too, except while package httpapi is running a request on the connection.
 //
-// One limit per listener would be simpler, but silent sockets would then lock out clients and health probes, and the
-// admin and router ports each serve more than one kind of peer.
+// One limit per listener would be simpler, but silent sockets would then lock out clients and health probes. Also, the admin and
+// router ports each serve more than one kind of peer.
 
 const (
-	// maxHandshakes bounds a handshake pool however many descriptors there are, because each socket costs memory.
+	// maxHandshakes bounds a handshake pool even if more descriptors are available, because each socket costs memory.
 	maxHandshakes = 2048
-	// memoryPerHandshake lowers that bound for a node with less than 1 GiB. A stalled TLS handshake can retain 80 KiB.
+	// memoryPerHandshake lowers that bound for a node with less than 1 GiB of memory: to 512 handshakes with 256 MiB. A stalled
+	// TLS handshake can retain 80 KiB.
 	memoryPerHandshake = 512 << 10
-	// A handshake is large once its socket has received largeHandshakeBytes, which leave room for a token and certificates.
-	// A peer can make TLS buffer 256 KiB, so a pool has only maxLargeHandshakes of them, and closes further ones (G7).
+	// A handshake is large once the socket has received more than largeHandshakeBytes, which is enough for a token and
+	// certificates. A peer can make TLS buffer 256 KiB, so a pool allows only maxLargeHandshakes large handshakes, and closes any
+	// further socket that exceeds the size (G7).
 	largeHandshakeBytes = 32 << 10
 	maxLargeHandshakes  = 32
-	// A listener takes at least minTurnover to replace all sockets of a full pool, and minEvictionInterval for each on
-	// average. That is the time for a client's next step while a flood shares its group. Longer times would make all
-	// clients wait in the kernel's backlog, which at this rate empties in about a second.
+	// These constants limit the rate of evictions. A listener takes at least minTurnover to replace all sockets of a full pool,
+	// and on average at least minEvictionInterval per socket. A client that shares its group with a flood thus has time to reach
+	// the next stage of the handshake: about half a second in a group of 2,048 sockets. Longer times would make all clients wait
+	// in the kernel's backlog, which at this rate empties in about a second.
 	minTurnover         = 10 * time.Millisecond
 	minEvictionInterval = 250 * time.Microsecond
 )
@@ -54,7 +61,7 @@ const (
 type socketPools struct {
 	log *slog.Logger
 
-	mu sync.Mutex // guards the pools and the sockets' membership in them
+	mu sync.Mutex // guards the pools, and which pool each socket is in
 
 	budget descriptorBudget
 
@@ -68,15 +75,15 @@ type socketPools struct {
 type socketPool struct {
 	name            string // for the log
 	size            int
-	refusesWhenFull bool          // when full, refuse the new socket instead of closing the oldest
-	open            bool          // anyone can enter, so it sorts its sockets into groups
-	ceiling         int           // of a handshake pool: its capacity even if it could borrow more descriptors
-	lender          *socketPool   // of a handshake pool: its unused capacity absorbs bursts of connections
-	queues          []*socketPool // of a handshake pool: the sockets that wait to enter it, which borrow from the same lender
+	refusesWhenFull bool          // when full, refuse the new socket instead of evicting an old socket
+	open            bool          // unauthenticated peers can enter, so the sockets are sorted into groups
+	ceiling         int           // handshake pools only: the maximum capacity, including borrowed descriptors
+	lender          *socketPool   // handshake pools only: the pool whose unused capacity absorbs bursts of connections
+	queues          []*socketPool // handshake pools only: the accept queues, which borrow from the same lender
 
-	groups map[socketGroup]*list.List // of *socket, oldest first; none is empty
+	groups map[socketGroup]*list.List // lists of *socket, oldest first; no list is empty
 	count  int
-	large  int // the sockets with isLarge
+	large  int // the number of sockets with isLarge set
 	warned time.Time
 }
 
@@ -91,7 +98,7 @@ func (p *socketPool) capacity() int {
 func (p *socketPool) descriptors() int {
 	unused := p.lender.size - p.lender.count
 	for _, queue := range p.queues {
-		unused -= max(queue.count-1, 0) // each listener has a descriptor for the socket that it has just accepted
+		unused -= max(queue.count-1, 0) // a queue's first socket uses a descriptor that is reserved for the listener
 	}
 	return p.size + max(unused, 0)
 }
@@ -128,8 +135,9 @@ func (s *socketPools) resizeLocked(b descriptorBudget) {
 	s.clientHandshakes.size, s.routerHandshakes.size, s.raftHandshakes.size = b.clientHandshakes, b.peerHandshakes, b.peerHandshakes
 }
 
-// reserve makes room for a cluster of that many nodes, if the budget was for fewer, at the expense of the other pools. It
-// closes no socket, so a pool may exceed its new size until peers disconnect.
+// reserve grows the pools for members to suit a cluster of the given number of nodes, at the expense of the other pools. Nothing
+// changes if the budget already allows for that many nodes. reserve closes no socket, so a pool may exceed its new size until
+// peers disconnect.
 func (s *socketPools) reserve(cfg *config.Config, nodes int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -156,20 +164,20 @@ type socket struct {
 	pools           *socketPools
 	proxy           *proxyHeader // nil unless the peer is a trusted proxy
 	hasReceivedData atomic.Bool  // Read has returned data
-	queue           *acceptQueue // nil unless a client listener has accepted it
-	busy            atomic.Bool  // it counts in queue.busy
+	queue           *acceptQueue // nil unless a client listener accepted the socket
+	busy            atomic.Bool  // the socket is counted in queue.busy
 
-	// These belong to the goroutine that reads.
-	received int           // bytes; it stops counting beyond largeHandshakeBytes
+	// Only the goroutine that reads from the socket uses these fields.
+	received int           // bytes read; no longer updated once above largeHandshakeBytes
 	chain    *pendingChain // set from a TLS ClientHello until the peer's chain is verified
 
 	// Guarded by pools.mu.
-	isLarge bool // its handshake is or was large
+	isLarge bool // the handshake has exceeded largeHandshakeBytes; never cleared
 	group   socketGroup
 	onClose []context.CancelFunc
 	pool    *socketPool
 	element *list.Element
-	entered time.Time // when it entered its group
+	entered time.Time // when the socket entered its current group
 	closed  bool
 }
 
@@ -222,7 +230,7 @@ func (c *socket) admitLargeHandshake() bool {
 	return true
 }
 
-// Close closes the connection and frees its slot.
+// Close closes the connection and removes the socket from its pool.
 func (c *socket) Close() error {
 	err := c.TCPConn.Close()
 	c.setBusy(false)
@@ -236,7 +244,7 @@ func (c *socket) Close() error {
 	return err
 }
 
-// unwrapSocket returns the socket that nc is or wraps, or nil if no listener accepted it.
+// unwrapSocket returns the socket that nc is or wraps, or nil if nc did not come from a pooledListener.
 func unwrapSocket(nc net.Conn) *socket {
 	switch c := nc.(type) {
 	case *socket:
@@ -247,8 +255,8 @@ func unwrapSocket(nc net.Conn) *socket {
 	return nil
 }
 
-// move transfers the socket beneath nc to the pool to. It returns false if the pool refuses it or the socket is
-// closed. A connection that no listener accepted is in no pool, and move returns true for it.
+// move transfers the socket beneath nc to another pool. It returns false if that pool refuses the socket, or if the socket is
+// closed. A connection that did not come from a pooledListener belongs to no pool, and move then returns true.
 func (s *socketPools) move(nc net.Conn, to *socketPool) bool {
 	c := unwrapSocket(nc)
 	if c == nil {
@@ -310,16 +318,16 @@ func (s *socketPools) trackHTTP(nc net.Conn, state http.ConnState) {
 	trackHeader(nc, state)
 	c := unwrapSocket(nc)
 	if c == nil {
-		return // it is in no pool
+		return // the connection is in no pool
 	}
 	switch state {
 	case http.StateActive:
 		c.setStage(stageRequested, "")
-		c.received = largeHandshakeBytes + 1 // its handshake is over
+		c.received = largeHandshakeBytes + 1 // the handshake is over, so stop counting bytes
 	case http.StateIdle:
 		c.setStage(stageSentData, "")
 	case http.StateHijacked: // AMQP over WebSocket
-		c.received = 0 // its handshake begins now
+		c.received = 0 // the AMQP handshake begins now
 		s.move(nc, &s.clientHandshakes)
 	}
 }
@@ -342,7 +350,7 @@ type pooledListener struct {
 	proxies []netip.Prefix // peers that must send a PROXY header
 }
 
-// Accept returns the next connection, after evicting another if necessary.
+// Accept returns the next connection. If the pool is full, Accept first evicts another socket.
 func (l pooledListener) Accept() (net.Conn, error) {
 	c, err := l.acceptSocket()
 	if err != nil {
@@ -352,7 +360,7 @@ func (l pooledListener) Accept() (net.Conn, error) {
 	return c, nil
 }
 
-// acceptSocket returns the next socket of the kernel's backlog. It is in no pool yet.
+// acceptSocket returns the next socket from the kernel's backlog. The socket is not yet in any pool.
 func (l pooledListener) acceptSocket() (*socket, error) {
 	nc, err := l.Listener.Accept()
 	if err != nil {
@@ -365,7 +373,8 @@ func (l pooledListener) acceptSocket() (*socket, error) {
 	return c, nil
 }
 
-// admit moves a socket into the listener's pool. If that evicts another, it first leaves it time for its next step.
+// admit moves a socket into the listener's pool. If the pool is full, admit first sleeps for the rest of the victim's grace
+// period, so that the victim has time to reach the next stage of its handshake (see minTurnover).
 func (l pooledListener) admit(c *socket) {
 	var grace time.Duration
 	l.pools.mu.Lock()

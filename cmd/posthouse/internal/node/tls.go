@@ -81,7 +81,8 @@ func (n *Node) loadNodeCerts() (err error) {
 	return nil
 }
 
-// anyNode matches the certificate of every node. The router then checks the name that the node claims, and its grant.
+// anyNode returns a pattern that matches the certificate of every node. After the handshake, the router checks the name that the
+// node claims, and the node's grant.
 func anyNode() []string { return []string{"*"} }
 
 // secureTunnel implements router.Config.SecureTunnel.
@@ -95,8 +96,8 @@ func (n *Node) secureTunnel(nc net.Conn, name string, dialed bool) net.Conn {
 	return tls.Server(nc, n.nodeCerts.NodeServer(anyNode))
 }
 
-// certificateUser implements router.Config.CertificateUser. A router's certificate must not log in as the user of the same
-// name, whose permissions its grant does not limit.
+// certificateUser implements router.Config.CertificateUser. A router's certificate must not log in as the user of the same name,
+// because the router's grant would not limit that user's permissions.
 func (n *Node) certificateUser(chains [][]*x509.Certificate) (string, error) {
 	c := chains[0][0]
 	if n.nodeCerts != nil && n.nodeCerts.IsNode(chains) {
@@ -106,7 +107,7 @@ func (n *Node) certificateUser(chains [][]*x509.Certificate) (string, error) {
 	return certs.User(c)
 }
 
-// certSets returns the certificates in use, by the section of their settings.
+// certSets returns the certificates in use, keyed by the section of the configuration that sets them.
 func (n *Node) certSets() map[string]*certs.Set {
 	sets := map[string]*certs.Set{"amqp": n.clientCerts, "admin": n.adminCerts, "cluster": n.nodeCerts}
 	maps.DeleteFunc(sets, func(_ string, set *certs.Set) bool { return set == nil })
@@ -115,7 +116,7 @@ func (n *Node) certSets() map[string]*certs.Set {
 
 // certConditions describes the certificates in use that have expired or soon will, and the CRLs that are stale.
 func (n *Node) certConditions() (conditions []admin.Condition) {
-	byExpiry := map[int64][]string{} // one file often serves all sections
+	byExpiry := map[int64][]string{} // grouped by expiry, because one file often serves all sections
 	for section, set := range n.certSets() {
 		byExpiry[set.Expires().Unix()] = append(byExpiry[set.Expires().Unix()], section+".tls")
 	}
@@ -142,8 +143,8 @@ func (n *Node) certConditions() (conditions []admin.Condition) {
 	return admin.AboutNode(n.cfg.Node, conditions...)
 }
 
-// ReloadCertificates reads all certificate, key, CA and CRL files again and logs the result. Established connections
-// are not affected, unless a CRL revokes their certificate.
+// ReloadCertificates reads all certificate, key, CA and CRL files again and logs the result. An established connection is not
+// affected, unless a CRL revokes the connection's certificate.
 func (n *Node) ReloadCertificates() {
 	if len(n.certSets()) == 0 {
 		n.log.Info("no certificates to reload: TLS is not configured")
@@ -152,7 +153,7 @@ func (n *Node) ReloadCertificates() {
 	n.certGroup.Reload()
 }
 
-// clientTLS returns the configuration for AMQP clients, or nil if they have no TLS.
+// clientTLS returns the TLS configuration for AMQP clients, or nil if amqp.tls is not enabled.
 func (n *Node) clientTLS() *tls.Config {
 	if n.clientCerts == nil {
 		return nil
@@ -184,13 +185,15 @@ func (n *Node) dialRaft(ctx context.Context, to raft.Peer) (net.Conn, error) {
 // alertBadCertificate is the TLS alert bad_certificate (RFC 8446, section 6.2).
 const alertBadCertificate = tls.AlertError(42)
 
-// dialedRaftConn explains why a member has refused this node's certificate. TLS 1.3 reports that at the first read.
+// dialedRaftConn returns raft.ErrNotAdded if the dialed member has refused the name in this node's certificate. In TLS 1.3, the
+// dialer learns of the refusal only at the first read.
 type dialedRaftConn struct{ abruptConn }
 
 func (c dialedRaftConn) Read(b []byte) (int, error) {
 	n, err := c.abruptConn.Read(b)
-	// A member sends this alert for a name that raftCertificates lacks. An unknown CA and an expired certificate have their
-	// own alerts. The type of a received alert is not exported, so only its text can be compared.
+	// A member sends this alert if the certificate's name is not in the member's raftCertificates. An unknown CA and an expired
+	// certificate cause different alerts. Package tls does not export the type of a received alert, so we can only compare the
+	// text.
 	if op, ok := errors.AsType[*net.OpError](err); ok && op.Err.Error() == alertBadCertificate.Error() {
 		return n, raft.ErrNotAdded
 	}
@@ -233,8 +236,8 @@ func (n *Node) dial(ctx context.Context, name, address string) (net.Conn, error)
 	return t, nil
 }
 
-// abruptConn is a TLS connection whose Close sends no close_notify. A Raft group closes its connections when its disk
-// hangs, and must not block on a peer that is not reading. Raft's framing detects truncation by itself.
+// abruptConn is a TLS connection whose Close sends no close_notify. A Raft group closes its connections when the disk hangs, and
+// must then not block on a peer that is not reading. The alert is unnecessary, because Raft's framing detects truncation.
 type abruptConn struct{ *tls.Conn }
 
 func (a abruptConn) Close() error { return a.NetConn().Close() }

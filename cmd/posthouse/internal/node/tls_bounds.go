@@ -13,21 +13,26 @@ import (
 	"slices"
 )
 
-// Package tls accepts a ClientHello of 64 KiB and a certificate chain of 256 KiB. It decodes both before the peer has proved
-// that it has a key, and a certificate with many empty names is 75 times as large when decoded (G7). TLS 1.3 encrypts the
-// chain, so we cannot count the names before they are decoded. Instead we limit the bytes of a handshake, decode only a few
-// long chains at a time, and refuse a chain whose decoded form is large without the CA vouching for it.
+// Package tls accepts a ClientHello of 64 KiB and a certificate chain of 256 KiB, and decodes both before the peer has proved
+// possession of a key. A certificate with many empty names is 75 times as large when decoded, so a single chain could take almost
+// 19 MiB (G7). TLS 1.3 encrypts the chain, so we cannot count the names before package tls decodes them. Instead we:
+//   - limit the bytes of a handshake (maxHelloBytes, maxTLSBytes), which bounds a decoded chain to about 1.2 MiB;
+//   - decode only a few long chains at a time (pendingChain);
+//   - refuse a chain whose unverified certificates are large when decoded (checkSpareCertificates).
 
 const (
 	// maxHelloBytes leaves room for post-quantum key shares and a session ticket.
 	maxHelloBytes = 6 << 10
-	// maxTicketBytes bounds a session ticket, which holds the client's chain and returns in the client's next ClientHello.
+	// maxTicketBytes bounds a session ticket. The ticket contains the client's chain, and the client sends the ticket back in the
+	// next ClientHello, which must fit into maxHelloBytes.
 	maxTicketBytes = 2 << 10
 	// maxTLSBytes bounds what a peer sends until its chain is verified. Four RSA-4096 certificates with 100 names take 9 KiB.
 	maxTLSBytes = 16 << 10
-	// shortTLSBytes is the size up to which a handshake needs no turn. It leaves room for a certificate of `cert issue`.
+	// shortTLSBytes is the size up to which a handshake needs no turn (see pendingChain). It leaves room for a certificate from
+	// `posthouse cert issue`.
 	shortTLSBytes = 3 << 10
-	// maxSpareBytes bounds the decoded size of the certificates that the CA does not vouch for. An ordinary one takes 4 to 10 KiB.
+	// maxSpareBytes bounds the decoded size of the certificates that are in no verified chain. An ordinary certificate takes 4 to
+	// 10 KiB.
 	maxSpareBytes = 48 << 10
 	// maxTimestamps bounds the signed certificate timestamps (RFC 6962) that come with a chain.
 	maxTimestamps = 16
@@ -35,14 +40,14 @@ const (
 
 var errLongTLSHandshake = fmt.Errorf("the peer's TLS handshake is larger than %d bytes; use a shorter certificate chain", maxTLSBytes)
 
-// boundHandshakes adds these bounds to a server's configuration from package certs, and returns the configuration.
+// boundHandshakes adds the bounds of this file to server, which must come from package certs, and returns server.
 func boundHandshakes(server *tls.Config) *tls.Config {
 	configFor := server.GetConfigForClient
 	turns := make(chan struct{}, runtime.GOMAXPROCS(0))
 	server.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
 		c := unwrapSocket(hello.Conn)
 		if c == nil {
-			return configFor(hello) // no TCP listener has accepted the connection
+			return configFor(hello) // the connection did not come from a pooledListener
 		}
 		if c.received > maxHelloBytes {
 			return nil, fmt.Errorf("the peer's TLS ClientHello is larger than %d bytes; offer fewer extensions", maxHelloBytes)
@@ -68,7 +73,7 @@ func boundHandshakes(server *tls.Config) *tls.Config {
 		config.WrapSession = func(state tls.ConnectionState, session *tls.SessionState) ([]byte, error) {
 			ticket, err := server.EncryptTicket(state, session)
 			if len(ticket) > maxTicketBytes {
-				// An error would fail this handshake. An invalid ticket only makes the next handshake a full one.
+				// Return an invalid ticket, which only forces a full handshake next time. An error would fail this handshake.
 				return []byte{0}, nil
 			}
 			return ticket, err
@@ -78,16 +83,18 @@ func boundHandshakes(server *tls.Config) *tls.Config {
 	return server
 }
 
-// pendingChain makes the long handshakes of a listener take turns. A peer can make the verification of its chain slow, so
-// thousands of decoded chains would otherwise be in memory at once. A handshake never has a turn while it waits for its peer.
+// pendingChain is the state of a handshake in which the peer's certificate chain is not yet verified. A peer can make the
+// verification slow, so thousands of decoded chains could be in memory at once. To prevent that, a handshake that has received
+// more than shortTLSBytes needs a turn before package tls may process the bytes. A turn is a slot in a semaphore of size
+// GOMAXPROCS. A handshake never holds a turn while waiting for the peer.
 type pendingChain struct {
-	turns           chan struct{}   // holds an element for each handshake that has a turn
-	handshake       context.Context // ends with the handshake
-	open            context.Context // also ends when the socket is closed
+	turns           chan struct{}   // the listener's semaphore, with an element for each turn that is held
+	handshake       context.Context // canceled when the handshake ends
+	open            context.Context // like handshake, but also canceled when the socket is closed
 	stopAutoRelease func() bool     // cancels the release of the turn at the end of the handshake; nil without a turn
 }
 
-// takeTurn waits for a turn, if the socket has received enough to need one.
+// takeTurn waits for a turn if the socket has received more than shortTLSBytes.
 func (p *pendingChain) takeTurn(received int) error {
 	if received <= shortTLSBytes {
 		return nil
@@ -119,12 +126,12 @@ func (c *socket) readChain(p []byte) (int, error) {
 		err = c.chain.takeTurn(c.received)
 	}
 	if err != nil {
-		return 0, err // package tls would decode the bytes despite the error
+		return 0, err // return no bytes, because package tls would decode them despite the error
 	}
 	return n, nil
 }
 
-// Write implements net.Conn. A handshake gives up its turn while it writes, because a peer that does not read can block the write.
+// Write implements net.Conn. A handshake releases its turn before writing, because a peer that does not read can block the write.
 func (c *socket) Write(p []byte) (int, error) {
 	if c.chain == nil {
 		return c.TCPConn.Write(p)
@@ -133,18 +140,18 @@ func (c *socket) Write(p []byte) (int, error) {
 	c.chain.endTurn()
 	n, err := c.TCPConn.Write(p)
 	if err == nil && !hadTurn {
-		// This was the response to the ClientHello. A TLS 1.2 peer can have sent its chain together with the hello. Package tls
-		// then decodes the chain from its buffer without another Read, so the turn must be taken here.
+		// This write was the response to the ClientHello. A TLS 1.2 peer may have sent its chain together with the ClientHello.
+		// Package tls then decodes the buffered chain without another Read, so the turn must be taken here.
 		err = c.chain.takeTurn(c.received)
 	}
 	return n, err
 }
 
-// checkSpareCertificates is a tls.Config.VerifyPeerCertificate. It bounds the certificates that are in none of the verified
-// chains. Anyone can append such certificates, and the connection keeps them decoded until it closes. We cannot refuse them all,
-// because many clients send a spare root or intermediate.
+// checkSpareCertificates is a tls.Config.VerifyPeerCertificate. It bounds the decoded size of the spare certificates, which the
+// peer has sent but which are in no verified chain. Anyone can append such certificates, and they stay in memory, decoded, until
+// the connection closes. We cannot refuse all spare certificates, because many clients send a spare root or intermediate.
 //
-// VerifyConnection would be too late for this check. In TLS 1.2 it is called only after the peer's next message, which an
+// VerifyConnection would be too late for this check. TLS 1.2 calls VerifyConnection only after the peer's next message, which an
 // attacker does not send.
 func checkSpareCertificates(sent [][]byte, verified [][]*x509.Certificate) error {
 	verifiedCerts := slices.Concat(verified...)
@@ -166,7 +173,7 @@ func decodedSize(der []byte) (size int) {
 		bytesPerValue   = 48  // a slice header or an interface, in a slice with spare capacity
 		bytesPerURI     = 160 // a url.URL
 		bytesPerOIDByte = 16  // an int, with spare capacity
-		uriTag          = 6   // of a GeneralName (RFC 5280, section 4.2.1.6)
+		uriTag          = 6   // the tag of a URI in a GeneralName (RFC 5280, section 4.2.1.6)
 	)
 	for len(der) > 0 {
 		var value asn1.RawValue

@@ -28,7 +28,7 @@ func (n *Node) openWebSockets() {
 	n.web.http = &http.Server{Handler: httpapi.NewWebSocket(n.cfg, n.members.addresses, n.web.listener),
 		ReadTimeout: upgradeTimeout, MaxHeaderBytes: 16 << 10, ConnState: trackHeader,
 		ErrorLog: slog.NewLogLogger(n.log.Handler(), slog.LevelDebug)}
-	n.web.http.SetKeepAlivesEnabled(false) // after one request a connection is a WebSocket or closed
+	n.web.http.SetKeepAlivesEnabled(false) // after one request, a connection is either upgraded or closed
 }
 
 // closeWebSockets stops the server. The router must have closed all WebSocket connections.

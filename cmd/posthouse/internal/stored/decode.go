@@ -19,21 +19,22 @@ const NoLimit = math.MaxInt32
 // ErrTooLarge means that a body exceeds the caller's limit.
 var ErrTooLarge = errors.New("the body is too large to decode")
 
-// Field is a value in a section other than the body. Its texts come from the publisher, and are not escaped.
+// Field is a value in a message section other than the body. Name and Value come from the publisher, and are not escaped.
 type Field struct {
 	Section string `json:"section"` // as in AMQP 3.2, such as application-properties
 	Name    string `json:"name"`
-	Value   string `json:"value"` // a string as it is, and any other value as JSON
+	Value   string `json:"value"` // the text of a string, or the JSON of any other value
 }
 
-// Decode copies the body of an encoded message to w, and returns the other sections' fields. After an error, it returns
-// the fields so far.
+// Decode copies the body of an encoded message to w, and returns the fields of the other sections. After an error, Decode returns
+// the fields that were read up to the error.
 //
-// Bytes and strings are copied unchanged, whatever their size. Any other body, such as a map, is written as JSON, or
-// fails with ErrTooLarge if it has more than limit bytes. Another section of that size is replaced by a note.
+// A body of bytes or a string is copied unchanged, whatever the size. Any other body, such as a map, is written as JSON, or fails
+// with ErrTooLarge if the body has more than limit bytes. If another section exceeds limit, a note replaces that section's
+// fields.
 func Decode(w io.Writer, encoded io.Reader, limit int64) (fields []Field, err error) {
 	in := bufio.NewReader(encoded)
-	earliest := amqp.SectionHeader // of the sections that may still follow
+	earliest := amqp.SectionHeader // the first kind of section that may still follow
 	for {
 		first, err := in.Peek(amqp.MaxSectionStart)
 		if err != nil && err != io.EOF {
@@ -47,14 +48,15 @@ func Decode(w io.Writer, encoded io.Reader, limit int64) (fields []Field, err er
 		switch {
 		case err != nil:
 		case start.Section < earliest:
-			// A router validates only the start of a large message. Repeated sections would add fields without a bound.
+			// A router validates only the start of a large message, so the order must be checked here. Repeated sections would
+			// otherwise add an unbounded number of fields.
 			err = fmt.Errorf("the message is malformed: its %s section is repeated or out of order", start.Section)
 		case start.Section != amqp.SectionBody:
 			more, err = readFields(in, start, limit)
 		case start.Structured:
 			more, err = copyStructured(w, in, limit)
 		default:
-			_, _ = in.Discard(start.Prefix) // these bytes are buffered
+			_, _ = in.Discard(start.Prefix) // cannot fail, because Peek has buffered these bytes
 			_, err = io.CopyN(w, in, start.Content)
 		}
 		fields = append(fields, more...)
@@ -97,7 +99,7 @@ func fieldsOf(section amqp.Section, encoded []byte) (fields []Field, err error) 
 	return fields, nil
 }
 
-// PlainText returns the content of a JSON string, and any other JSON value as it is.
+// PlainText returns the unquoted content of a JSON string, and any other JSON value unchanged.
 func PlainText(value json.RawMessage) string {
 	var text *string
 	if json.Unmarshal(value, &text) != nil || text == nil {
@@ -106,7 +108,7 @@ func PlainText(value json.RawMessage) string {
 	return *text
 }
 
-// copyStructured reads the rest of a message, writes its body as JSON, and returns the fields of its footer.
+// copyStructured reads the rest of a message, writes the body as JSON, and returns the footer's fields.
 func copyStructured(w io.Writer, in io.Reader, limit int64) ([]Field, error) {
 	rest, err := io.ReadAll(io.LimitReader(in, limit+1))
 	if err != nil {
@@ -127,6 +129,6 @@ func copyStructured(w io.Writer, in io.Reader, limit int64) ([]Field, error) {
 		return nil, err
 	}
 	var sections amqp.Sections
-	_ = sections.Scan(rest) // DecodeMessage has done the same
+	_ = sections.Scan(rest) // cannot fail, because DecodeMessage has scanned the same bytes
 	return fieldsOf(amqp.SectionFooter, sections.Bytes(amqp.SectionFooter))
 }

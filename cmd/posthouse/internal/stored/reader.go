@@ -1,7 +1,8 @@
-// Package stored reads one whole message of a backlog through the admin API. The command line and the web console share it.
+// Package stored reads one whole message of a backlog through the admin API. Both the command line and the web console use this
+// package.
 //
-// A message can be larger than a node's memory, so it is read as a stream. Whatever must be decoded in memory is bounded
-// by a limit that the caller chooses.
+// A message can be larger than a node's memory, so the message is read as a stream. The parts that must be decoded in memory are
+// bounded by a limit that the caller chooses.
 package stored
 
 import (
@@ -16,9 +17,9 @@ import (
 // Info describes a stored message.
 type Info struct {
 	Seq     uint64    `json:"seq"`
-	Address string    `json:"address,omitempty"` // where it was published, if the subscription has a wildcard
+	Address string    `json:"address,omitempty"` // the published address, if the subscription has a wildcard
 	Stored  time.Time `json:"stored"`
-	Size    uint64    `json:"size"` // of the encoded message, in bytes
+	Size    uint64    `json:"size"` // the size of the encoded message, in bytes
 	admin.DropInfo
 }
 
@@ -29,12 +30,12 @@ type Reader struct {
 	api      *admin.Client
 	ref      admin.SubscriptionRef
 	dropped  bool
-	fetched  uint64 // bytes
+	fetched  uint64 // the number of bytes fetched so far
 	buffered []byte // fetched, and not yet read
 }
 
-// Open starts to read the message at a position. Open and Read fail with admin.ErrNotFound if the message is not, or no
-// longer, in the backlog or, with dropped, among the kept drops. ctx also applies to Read.
+// Open starts to read the message with sequence number seq from the backlog or, if dropped is set, from the recoverable drops.
+// Open and Read fail with admin.ErrNotFound if the message is not there, or has been removed meanwhile. ctx also applies to Read.
 func Open(ctx context.Context, api *admin.Client, ref admin.SubscriptionRef, seq uint64, dropped bool) (*Reader, error) {
 	r := &Reader{Info: Info{Seq: seq}, ctx: ctx, api: api, ref: ref, dropped: dropped}
 	if err := r.fetch(); err != nil {

@@ -16,11 +16,12 @@ import (
 // View is a decoded message.
 type View struct {
 	Fields    []Field
-	Body      []byte // as Decode writes it
-	Truncated bool   // Body is only the start, or empty, and a footer is missing
+	Body      []byte // the body as Decode writes it
+	Truncated bool   // Body is incomplete or empty, and Fields lacks the footer
 }
 
-// ReadView decodes a message, and keeps at most limit bytes of its body. After an error, it returns the view so far.
+// ReadView decodes a message, and keeps at most limit bytes of the body. After an error, ReadView returns what was decoded up to
+// the error.
 func ReadView(encoded io.Reader, limit int64) (View, error) {
 	body := limitedBuffer{limit: int(limit)}
 	fields, err := Decode(&body, encoded, limit)
@@ -30,7 +31,7 @@ func ReadView(encoded io.Reader, limit int64) (View, error) {
 	return View{Fields: fields, Body: body.data}, err
 }
 
-// limitedBuffer keeps the first limit bytes that are written to it, and then fails with ErrTooLarge.
+// limitedBuffer keeps the first limit bytes written, and then fails with ErrTooLarge.
 type limitedBuffer struct {
 	data  []byte
 	limit int
@@ -45,7 +46,7 @@ func (b *limitedBuffer) Write(p []byte) (int, error) {
 	return n, nil
 }
 
-// withoutSplitRune removes an incomplete character from the end of b, which would make a text look binary.
+// withoutSplitRune removes an incomplete UTF-8 character from the end of b, so that a truncated text does not look binary.
 func withoutSplitRune(b []byte) []byte {
 	for i := max(len(b)-utf8.UTFMax, 0); i < len(b); i++ {
 		if !utf8.FullRune(b[i:]) {
@@ -55,8 +56,8 @@ func withoutSplitRune(b []byte) []byte {
 	return b
 }
 
-// Format lays out a body for people: JSON indented, other text as it is, and anything else as a hex dump. The result has
-// no control characters but newlines and tabs.
+// Format formats a body for display. JSON is indented, other text keeps its layout, and anything else becomes a hex dump. The
+// result has no control characters other than newlines and tabs.
 func Format(body []byte) string {
 	if !IsText(body) {
 		return hex.Dump(body)
@@ -73,8 +74,8 @@ func IsText(body []byte) bool {
 	return utf8.Valid(body) && !bytes.ContainsFunc(body, func(r rune) bool { return r < ' ' && !unicode.IsSpace(r) })
 }
 
-// indentsCheaply reports whether body is JSON that stays small when it is indented. Deeply nested JSON grows with the
-// square of its size.
+// indentsCheaply reports whether body is JSON that stays small when indented. The indented size of deeply nested JSON is
+// quadratic in the original size.
 func indentsCheaply(body []byte) bool {
 	const maxGrowth = 8
 	room := maxGrowth * len(body)

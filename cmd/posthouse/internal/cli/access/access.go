@@ -1,5 +1,5 @@
-// Package access has the commands that decide who may log in and what they may do: users, roles, tokens, issuers, router grants
-// and certificates. cert init, issue and renew work on local files; the others use the admin API.
+// Package access has the commands that manage logins and permissions: users, roles, tokens, issuers, router grants and
+// certificates. cert init, cert issue and cert renew work on local files. The other commands use the admin API.
 package access
 
 import (

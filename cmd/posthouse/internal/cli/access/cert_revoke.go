@@ -53,7 +53,8 @@ subscriptions and its other credentials. Revocation does not affect the certific
 	return cmd
 }
 
-// identifyCertificate returns the serial number that an argument stands for. If that is a file, it also returns the user.
+// identifyCertificate returns the serial number for an argument, which is either a certificate file or a serial number. For a
+// file, it also returns the certificate's user.
 func identifyCertificate(fileOrSerial string) (serial, user string, err error) {
 	c, err := certs.ReadCertificate(fileOrSerial)
 	switch {
@@ -67,7 +68,8 @@ func identifyCertificate(fileOrSerial string) (serial, user string, err error) {
 	case c.IsCA:
 		return "", "", fmt.Errorf("%s is a CA's certificate; name a user's, or remove the CA from amqp.tls.client-ca", fileOrSerial)
 	case certs.LooksLikeNode(c):
-		// Reporting success would leave the operator believing that the node is locked out.
+		// Revocation does not affect connections between nodes, so reporting success would leave the operator believing that the
+		// node is locked out.
 		return "", "", fmt.Errorf("%s has DNS names and is valid for servers, like a node's certificate; "+
 			"remove that member or router grant instead. If it is a user's, pass its serial number %s", fileOrSerial, auth.Serial(c))
 	}

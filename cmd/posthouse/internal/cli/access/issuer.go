@@ -43,7 +43,7 @@ func printIssuers(w io.Writer, issuers []admin.Issuer) {
 		case i.FetchedAt != nil:
 			fetched = output.Ago(*i.FetchedAt) + " ago"
 		case len(i.Keys) > 0:
-			// The keys are older than this leader, or than the issuer's ca.
+			// The keys were fetched before the current meta leader took over, or before the issuer's ca setting changed.
 			fetched = "unknown"
 		}
 		t.Row(i.Name, i.URL, i.Audience, len(i.Keys), fetched)

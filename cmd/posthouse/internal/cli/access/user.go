@@ -142,7 +142,8 @@ func newUserAdd(env *command.Env) *cobra.Command {
   posthouse user add prometheus --role monitor --no-password   # then: posthouse token add prometheus`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			identity, err := env.Admin.WhoAmI(cmd.Context()) // first, so that a failed login does not waste a typed password
+			// Log in first, so that the operator does not type a password only to see the login fail.
+			identity, err := env.Admin.WhoAmI(cmd.Context())
 			if err != nil {
 				return err
 			}
@@ -170,7 +171,7 @@ func newUserAdd(env *command.Env) *cobra.Command {
 	return cmd
 }
 
-// countSubscriptions returns the number of subscriptions that a user name owns, or 0 if they cannot be listed quickly.
+// countSubscriptions returns the number of subscriptions that owner owns, or 0 if the subscriptions cannot be listed quickly.
 func countSubscriptions(ctx context.Context, env *command.Env, owner string) int {
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()

@@ -24,7 +24,7 @@ type credentialList struct {
 
 type credentialUse struct {
 	Credential  string `json:"credential"`
-	State       string `json:"state,omitempty"` // of a password: "current" or "old"
+	State       string `json:"state,omitempty"` // "current" or "old"; set only for a password
 	Connections int    `json:"connections"`
 }
 
@@ -121,7 +121,7 @@ func previewUserUpdate(ctx context.Context, env *command.Env, request admin.Upda
 	}
 }
 
-// previewRevocation lists an action, and then the connections that it closes.
+// previewRevocation returns a preview that lists action, followed by the connections that the action would close.
 func previewRevocation(ctx context.Context, env *command.Env, action string, ended loss.Login) (command.Preview, error) {
 	closed, err := loss.OfLogins(ctx, env.Admin, ended)
 	if len(closed) == 0 {

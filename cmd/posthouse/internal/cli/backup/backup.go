@@ -68,8 +68,8 @@ files and any backups beyond the newest N, so run only one command at a time on 
 	keep := cmd.Flags().Int("keep", 0, "treat FILE as a directory of backups, and keep only the newest `N` in it")
 	cmd.MarkFlagsMutuallyExclusive("force", "keep")
 	cmd.RunE = func(cmd *cobra.Command, args []string) (err error) {
-		if !signal.Ignored(syscall.SIGHUP) { // as under nohup
-			ctx, stop := signal.NotifyContext(cmd.Context(), syscall.SIGHUP) // so that the partial file is removed
+		if !signal.Ignored(syscall.SIGHUP) { // SIGHUP stays ignored under nohup
+			ctx, stop := signal.NotifyContext(cmd.Context(), syscall.SIGHUP) // Cancel on SIGHUP, so that the partial file is removed.
 			defer stop()
 			cmd.SetContext(ctx)
 		}
@@ -137,7 +137,8 @@ Exits with 0 if the backup is intact, and with 1 if it is truncated, corrupt or 
 	}
 }
 
-// openBackup opens a file, the newest backup in a directory, or standard input for "-", and returns its name for messages.
+// openBackup opens a file, the newest backup in a directory, or standard input for "-". name describes the input in error
+// messages.
 func openBackup(cmd *cobra.Command, path string) (in io.ReadCloser, name string, err error) {
 	if path != "-" {
 		if info, statErr := os.Stat(path); statErr == nil && info.IsDir() {
@@ -154,7 +155,7 @@ func openBackup(cmd *cobra.Command, path string) (in io.ReadCloser, name string,
 	return io.NopCloser(output.Stdin(cmd)), "standard input", nil
 }
 
-// verifyBackup reads a whole backup, and shows its progress under label.
+// verifyBackup reads and checks a whole backup, and shows the progress under label.
 func verifyBackup(cmd *cobra.Command, in io.Reader, label string) (backup.Summary, error) {
 	r, err := backup.NewReader(in)
 	if err != nil {
@@ -166,9 +167,9 @@ func verifyBackup(cmd *cobra.Command, in io.Reader, label string) (backup.Summar
 	return verifyRest(cmd, r, label)
 }
 
-// verifyRest is verifyBackup after the header.
+// verifyRest is like verifyBackup, for a backup whose header has already been read.
 func verifyRest(cmd *cobra.Command, r *backup.Reader, label string) (backup.Summary, error) {
-	const recordBytes = 48 // about what a message takes besides its payload
+	const recordBytes = 48 // the approximate size of a message without its payload
 	p := offline.NewProgress(cmd.ErrOrStderr(), label, int64(r.Header.MessageBytes+recordBytes*r.Header.Messages))
 	defer p.Finish()
 	return r.ReadAll(func(c backup.Chunk) error {

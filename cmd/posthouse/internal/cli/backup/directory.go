@@ -12,7 +12,8 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/offline"
 )
 
-// directory holds a series of backups, whose names sort in the order of writing. Files with other names are left alone.
+// directory is the path of a directory that holds a series of backups. The backups' names sort in the order in which they were
+// written. Files with other names are left alone.
 type directory string
 
 const nameLayout = "posthouse-20060102T150405Z.backup"
@@ -36,7 +37,8 @@ func (d directory) list(name *regexp.Regexp) (paths []string, err error) {
 	return paths, nil
 }
 
-// add writes a backup and deletes the oldest ones, so that keep remain whether or not the write succeeds.
+// add writes a backup, and deletes the oldest backups so that at most keep remain. The new backup displaces an older backup only
+// after the write has succeeded.
 func (d directory) add(now time.Time, keep int, write func(io.Writer) error) error {
 	// A killed command leaves a partial file, which may occupy the space that this backup needs.
 	partial, err := d.list(partialName)
@@ -46,7 +48,7 @@ func (d directory) add(now time.Time, keep int, write func(io.Writer) error) err
 	if err := removeFiles(partial); err != nil {
 		return err
 	}
-	// Lowering keep must make room on a full volume.
+	// Prune before writing too, so that lowering keep makes room on a full volume.
 	earlier, err := d.prune(keep)
 	if err != nil {
 		return err
@@ -62,7 +64,7 @@ func (d directory) add(now time.Time, keep int, write func(io.Writer) error) err
 	return err
 }
 
-// prune deletes all but the newest keep backups, and returns the paths of those.
+// prune deletes all but the newest keep backups, and returns the paths of the remaining backups.
 func (d directory) prune(keep int) ([]string, error) {
 	paths, err := d.list(completeName)
 	if err != nil {
@@ -87,7 +89,7 @@ func nextName(now time.Time, earlier []string) (string, error) {
 	return now.UTC().Format(nameLayout), nil
 }
 
-// newest returns the path of the newest backup. It lists all backups to log, because the image has no ls.
+// newest returns the path of the newest backup. It also lists all backups to log, because the container image has no ls command.
 func (d directory) newest(log io.Writer) (string, error) {
 	paths, err := d.list(completeName)
 	if err != nil {

@@ -88,7 +88,8 @@ $TMPDIR. If a restore is interrupted, the node does not start until you run the 
 	return cmd
 }
 
-// verifyForRestore reads a whole backup and checks that the node can take it. It checks what it can before the long read.
+// verifyForRestore reads a whole backup, and checks that the backup can be restored on the node. The checks that need only the
+// header run before the long read.
 func verifyForRestore(cmd *cobra.Command, in io.Reader, n offline.Node) (s backup.Summary, err error) {
 	r, err := backup.NewReader(in)
 	if err != nil {
@@ -106,14 +107,15 @@ func verifyForRestore(cmd *cobra.Command, in io.Reader, n offline.Node) (s backu
 	return s, node.CheckRestore(n.Config, s.Header, s.DataBytes)
 }
 
-// rereader reads a stream, and provides a file that has the bytes read so far.
+// rereader reads a stream, and provides a file with the bytes read so far, so that a backup can be verified and then restored.
 type rereader struct {
 	io.Reader
 	file  *os.File
 	close func()
 }
 
-// newRereader uses in itself if it is a regular file, and otherwise copies what is read to a temporary file.
+// newRereader returns a rereader for in. If in is a regular file, the rereader uses that file. Otherwise the bytes that are read
+// are copied to a temporary file.
 func newRereader(in io.Reader) (*rereader, error) {
 	if f, ok := in.(*os.File); ok {
 		if info, err := f.Stat(); err == nil && info.Mode().IsRegular() {
@@ -133,7 +135,7 @@ func newRereader(in io.Reader) (*rereader, error) {
 	}}, nil
 }
 
-// spoolWriter explains the errors of the temporary file.
+// spoolWriter writes to the temporary file, and adds a remedy to write errors.
 type spoolWriter struct{ f *os.File }
 
 func (w spoolWriter) Write(b []byte) (int, error) {

@@ -36,8 +36,8 @@ func ruleLosses(change admin.BrokerRuleChange) []string {
 	return append(loss.OfBrokerRule(change), loss.OfUnmatched(change)...)
 }
 
-// warnOfLosses repeats the losses of a change that was made, because --yes skips the preview. It also says if the
-// rule will wait.
+// warnOfLosses prints how a change that has been made can lose messages, because --yes skips the preview. It also prints a note
+// if the rule will wait before taking messages from the broker.
 func warnOfLosses(cmd *cobra.Command, change admin.BrokerRuleChange) {
 	if losses := ruleLosses(change); len(losses) > 0 {
 		fmt.Fprintf(cmd.ErrOrStderr(), "warning: this command%s\n", command.ListLosses(losses))
@@ -47,7 +47,8 @@ func warnOfLosses(cmd *cobra.Command, change admin.BrokerRuleChange) {
 	}
 }
 
-// awaitBridges returns the status of rules that have just started, once their first attempts have ended or after a few seconds.
+// awaitBridges returns the status of rules that have just been started. It waits until the rules' first connection attempts have
+// ended, or for at most 3 s.
 func awaitBridges(ctx context.Context, env *command.Env, rules ...model.BrokerRule) []admin.BrokerRuleStatus {
 	all := make([]admin.BrokerRuleStatus, len(rules))
 	for i, rule := range rules {
@@ -62,7 +63,7 @@ func awaitBridges(ctx context.Context, env *command.Env, rules ...model.BrokerRu
 	for deadline := time.Now().Add(3 * time.Second); time.Now().Before(deadline); time.Sleep(100 * time.Millisecond) {
 		list, err := env.Admin.Brokers(ctx)
 		if err != nil {
-			break // the change has been made all the same
+			break // not an error, because the change has already been made
 		}
 		for i := range all {
 			if j := slices.IndexFunc(list.Rules, func(r admin.BrokerRuleStatus) bool { return r.Name == all[i].Name }); j >= 0 {
@@ -152,7 +153,7 @@ func updateRules(ctx context.Context, env *command.Env, names []string,
 	return changes, nil
 }
 
-// ruleEnds describes where one direction of a rule receives messages, and where it sends them.
+// ruleEnds describes the source and the destination of one direction of a rule.
 func ruleEnds(r model.BrokerRule, direction model.BrokerMode) (from, to string) {
 	local, remote := r.Address, r.Broker+":"+r.BrokerAddress
 	switch {

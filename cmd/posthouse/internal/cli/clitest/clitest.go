@@ -40,7 +40,7 @@ func Main(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// CLI builds a root command. Each run gets a new one, because a command keeps the values of its flags.
+// CLI builds a root command. Each run gets a new root command, because a command keeps the values of its flags.
 type CLI func() *cobra.Command
 
 // Of returns a CLI that has the global flags and only the commands of the families.
@@ -71,7 +71,7 @@ type Invocation struct {
 	Want []string
 }
 
-// Check runs the arguments, preceded by first, and checks the exit code and the output.
+// Check runs the command line that consists of first and i.Args, and checks the exit code and the output.
 func (i Invocation) Check(t *testing.T, c CLI, first ...string) (stdout string) {
 	t.Helper()
 	code, out, stderr := c.Run(append(first, i.Args...)...)
@@ -92,7 +92,8 @@ func (c CLI) Step(t *testing.T, line string, code int, want ...string) string {
 	return Invocation{strings.Fields(line), code, want}.Check(t, c)
 }
 
-// FakeAPI serves fixed responses, keyed by "METHOD URI". It returns its URL and the requests that it has received.
+// FakeAPI serves fixed responses, keyed by "METHOD URI". It returns the server's URL, and a pointer to the list of requests
+// received.
 func FakeAPI(t *testing.T, responses map[string]any) (string, *[]string) {
 	t.Helper()
 	var requests []string
@@ -113,7 +114,8 @@ func FakeAPI(t *testing.T, responses map[string]any) (string, *[]string) {
 	return s.URL, &requests
 }
 
-// FakeNode serves an admin API whose readiness check has the given status.
+// FakeNode serves an admin API whose readiness check responds with the HTTP status readiness. serve handles all other requests.
+// FakeNode returns the server's URL.
 func FakeNode(t *testing.T, readiness int, serve http.HandlerFunc) string {
 	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path != admin.PathReady {
@@ -160,7 +162,8 @@ func WantMode(t *testing.T, path string, want os.FileMode) {
 	}
 }
 
-// InTempDir runs the test in an empty directory that also holds its contexts file, and writes files there.
+// InTempDir changes to an empty directory for the rest of the test, and writes files there. The test's contexts file is in that
+// directory too.
 func InTempDir(t *testing.T, files map[string]string) {
 	t.Helper()
 	dir := t.TempDir()
@@ -187,7 +190,7 @@ func SavedContext(t *testing.T, name string) target.Settings {
 	return s
 }
 
-// FreezeTime stops the clock that printed ages are computed from until the test ends, and returns its reading.
+// FreezeTime stops the clock from which printed ages are computed, until the test ends. It returns the frozen time.
 func FreezeTime(t *testing.T) time.Time {
 	now := time.Now()
 	output.Now = func() time.Time { return now }

@@ -18,7 +18,7 @@ type Terminal struct {
 	seen          strings.Builder
 }
 
-// NewTerminal opens a terminal until the test ends. It skips the test if the system has no pseudo-terminals.
+// NewTerminal opens a terminal, which is closed when the test ends. It skips the test if the system has no pseudo-terminals.
 func NewTerminal(t *testing.T, width, height uint16) *Terminal {
 	t.Helper()
 	user, err := os.OpenFile("/dev/ptmx", os.O_RDWR, 0)

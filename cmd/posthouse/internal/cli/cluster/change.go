@@ -18,7 +18,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// drainWait bounds the wait for the clients of a member that is about to be removed.
+// drainWait is the longest wait for clients to disconnect from a member that is about to be removed.
 const drainWait = time.Minute
 
 // changeRun is one run of a command that changes the member list. It checks the change with a dry run, asks for
@@ -43,7 +43,7 @@ type changeResult struct {
 	NextSteps []string `json:"nextSteps,omitempty"`
 }
 
-// changeCommand completes cmd as a command that makes the change which parse derives from its arguments.
+// changeCommand adds the flags and run functions of a changeRun to cmd. parse converts the arguments to a memberChange.
 func changeCommand(env *command.Env, cmd *cobra.Command, parse func(args []string) (memberChange, error)) *cobra.Command {
 	r := &changeRun{c: env, cmd: cmd, confirm: command.NewConfirmation(cmd)}
 	cmd.Long += "\n\n" + changeHelp
@@ -75,7 +75,8 @@ func (r *changeRun) run(ctx context.Context, view admin.Cluster) (err error) {
 	req := r.change.ChangeMembersRequest
 	req.DryRun = true
 	result := changeResult{DryRun: r.confirm.DryRun}
-	if !r.noWait && !r.confirm.DryRun { // first, because a node that is already leaving may exit at any time
+	// Switch to a member that stays before the dry run, because a node that is already leaving may exit at any time.
+	if !r.noWait && !r.confirm.DryRun {
 		if err := r.watcher.avoid(ctx, view, req.Remove); err != nil {
 			return err
 		}
@@ -109,7 +110,7 @@ func (r *changeRun) run(ctx context.Context, view admin.Cluster) (err error) {
 	if result.MemberChange, err = r.commit(ctx, view, req); err != nil {
 		return err
 	}
-	hadLeft := len(stillMembers(view, r.change.Remove)) == 0 // the command may be a repetition
+	hadLeft := len(stillMembers(view, r.change.Remove)) == 0 // true if an earlier run has removed the members
 	result.NextSteps = r.change.nextSteps(result.Nodes, !r.noWait || hadLeft)
 	if r.noWait {
 		return r.print(result, "started to "+r.change.describe(false)+"; `posthouse cluster status` shows the progress")
@@ -127,8 +128,8 @@ func (r *changeRun) run(ctx context.Context, view admin.Cluster) (err error) {
 	return r.print(result, r.change.describe(true)+"; "+toleranceText(view))
 }
 
-// addFirst adds the replacement of a single node, and waits until it is ready. The watcher then knows its admin API before
-// the node at --api exits.
+// addFirst adds the node that replaces the only member, and waits until the new node is ready. This is a separate step so that
+// the watcher learns the new node's admin API before the node at --api exits.
 func (r *changeRun) addFirst(ctx context.Context) (view admin.Cluster, err error) {
 	add := memberChange{ChangeMembersRequest: admin.ChangeMembersRequest{Add: r.change.Add}}
 	change, err := r.watcher.client().ChangeMembers(ctx, add.ChangeMembersRequest)
@@ -251,7 +252,7 @@ func memberNames(view admin.Cluster) (names []string) {
 	return names
 }
 
-// stillMembers returns those of the names that a view lists as members.
+// stillMembers returns the given names that the view still lists as members.
 func stillMembers(view admin.Cluster, names []string) []string {
 	return slices.DeleteFunc(memberNames(view), func(name string) bool { return !slices.Contains(names, name) })
 }

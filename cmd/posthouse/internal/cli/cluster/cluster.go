@@ -1,7 +1,7 @@
-// Package cluster has the commands that set up, inspect, change and recover a cluster, and support-bundle.
+// Package cluster implements support-bundle and the commands that set up, inspect, change and recover a cluster.
 //
-// init writes files, and recover works on a stopped node. Each command in members.go describes a memberChange, which a
-// changeRun previews, commits and follows with a clusterWatcher.
+// The init command writes files, and recover works on a stopped node. Each command in members.go describes a memberChange, which
+// a changeRun previews, commits and then monitors with a clusterWatcher.
 package cluster
 
 import (
@@ -24,7 +24,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Commands returns cluster and support-bundle.
+// Commands returns the cluster and support-bundle commands.
 func Commands(env *command.Env) []*cobra.Command {
 	return env.UseAdminAPI(newCluster(env), newSupportBundle(env))
 }
@@ -96,7 +96,8 @@ whether the cluster can tolerate the loss of a whole zone.`,
 	return cmd
 }
 
-// awaitHealth returns the first view of the cluster that is not degraded, or the last result within the limit.
+// awaitHealth polls until the cluster is not degraded, and returns that view. When limit has passed or the node refuses the user,
+// it returns the result of the last poll.
 func awaitHealth(ctx context.Context, api *admin.Client, limit time.Duration) (admin.Cluster, error) {
 	for deadline := time.Now().Add(limit); ; {
 		s, err := api.ClusterDetails(ctx)
@@ -184,7 +185,7 @@ func printMembers(w io.Writer, s admin.Cluster) {
 func printGroups(w io.Writer, s admin.Cluster, showsRaft bool) {
 	sizeHeader := "LOG"
 	if s.HasPlacement() {
-		sizeHeader = "SIZE" // the member has no log of the shards that it lacks
+		sizeHeader = "SIZE" // the node has no log for shards that it does not store
 	}
 	header := []any{"GROUP", "LEADER", "VOTERS"}
 	if showsRaft {
@@ -205,7 +206,7 @@ func printGroups(w io.Writer, s admin.Cluster, showsRaft bool) {
 	t.Flush()
 }
 
-// toleranceText says how many failures a cluster tolerates.
+// toleranceText returns a sentence that says how many more failures the cluster tolerates.
 func toleranceText(s admin.Cluster) string {
 	if leaderless(s) {
 		if slices.ContainsFunc(s.Groups, func(g admin.Group) bool { return g.Leader != "" }) {
@@ -223,7 +224,7 @@ func toleranceText(s admin.Cluster) string {
 	return text
 }
 
-// replicaState returns what keeps a replica from being a full member, or "".
+// replicaState returns the reason why the replica is not a healthy voter, or "" if the replica is a healthy voter.
 func replicaState(r admin.Replica) string {
 	switch {
 	case r.Replaced:

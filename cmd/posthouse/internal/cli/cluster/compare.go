@@ -17,7 +17,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// compareStall is how long the command waits without progress, as for a replica whose full disk keeps it behind.
+// compareStall is how long cluster compare waits without progress before it fails. A comparison stalls, for example, when a
+// replica cannot catch up because its disk is full.
 const compareStall = time.Minute
 
 func newClusterCompare(env *command.Env) *cobra.Command {
@@ -56,7 +57,7 @@ any difference as a bug, with a support bundle. Then:
 	return cmd
 }
 
-// compareReplicas starts a comparison, and returns the view with its result.
+// compareReplicas starts a comparison, waits for it to finish, and returns the view that contains the result.
 func compareReplicas(ctx context.Context, watcher *clusterWatcher) (admin.Cluster, error) {
 	change, err := watcher.client().ChangeMembers(ctx, admin.ChangeMembersRequest{Compare: true})
 	if err != nil {
@@ -69,7 +70,8 @@ func compareReplicas(ctx context.Context, watcher *clusterWatcher) (admin.Cluste
 		if view.Version < change.Version {
 			lines = append(lines, "starting the comparison")
 		}
-		var read int64 // the lines round it, so they can stay the same for minutes
+		// The lines show rounded sizes and can stay the same for minutes, so the exact byte count is used to detect progress.
+		var read int64
 		for _, g := range view.Groups {
 			for _, r := range g.Replicas {
 				if r.Comparing && r.Problem == "" {
@@ -93,7 +95,7 @@ func compareReplicas(ctx context.Context, watcher *clusterWatcher) (admin.Cluste
 	})
 }
 
-// comparisonError returns an error if a replica differs or, if needsAll is set, if one has not been compared.
+// comparisonError returns an error if a replica differs. If needsAll is set, a replica that is down or stopped is also an error.
 func comparisonError(view admin.Cluster, needsAll bool) error {
 	differences := slices.DeleteFunc(view.Problems(), func(c admin.Condition) bool { return c.Kind != admin.ReplicasDiffer })
 	if len(differences) > 0 {

@@ -9,7 +9,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// changeEffect compares a cluster with the result of a dry run.
+// changeEffect describes a change by comparing the current cluster with the result of the change's dry run.
 type changeEffect struct {
 	change memberChange
 	before admin.Cluster
@@ -72,10 +72,11 @@ func (e changeEffect) warnings() (warnings []string) {
 	return append(warnings, e.change.warnings(e.before)...)
 }
 
-// losses returns what the operator has to confirm. A repeated command does not ask again.
+// losses returns the effects that the operator has to confirm. Effects of an earlier run are left out, so that repeating a
+// command does not ask again.
 func (e changeEffect) losses() (losses []string) {
 	if slices.ContainsFunc(e.before.Nodes, e.removesOrMoves) {
-		// The operator sees the failures tolerated above the question.
+		// The number of failures tolerated is already printed above the prompt.
 		return []string{"removes or moves a member"}
 	}
 	before := copies(e.before.Replicas, len(e.after.Nodes))

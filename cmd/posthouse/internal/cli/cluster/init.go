@@ -23,7 +23,7 @@ import (
 	"github.com/posthouse/posthouse/router/common/auth"
 )
 
-// Names in the directory of cluster init, and the first administrator.
+// The names of the files that cluster init writes, and the user name of the first administrator.
 const (
 	caDir            = "ca"
 	passwordFileName = "admin.password"
@@ -40,13 +40,13 @@ type clusterFiles struct {
 	Dir          string    `json:"dir"`
 	Nodes        []member  `json:"nodes"`
 	CA           string    `json:"ca"`
-	Expires      time.Time `json:"expires"` // of the nodes' certificates
+	Expires      time.Time `json:"expires"` // when the nodes' certificates expire
 	User         string    `json:"user"`
 	PasswordFile string    `json:"passwordFile"`
 	Context      string    `json:"context,omitempty"`
 	shardPlan
 
-	zones []string // of all nodes, including those that existed before --add
+	zones []string // the zone of every node, including nodes that existed before --add
 }
 
 // clusterInit holds the flags of cluster init.
@@ -135,7 +135,8 @@ run "posthouse cluster add".`,
 	return cmd
 }
 
-// warnOfSharedHost warns if a host other than loopback has so many of the nodes that the rest are no quorum.
+// warnOfSharedHost warns if a majority of the nodes are on one host, whose failure would lose the quorum. Loopback hosts are
+// exempt.
 func warnOfSharedHost(stderr io.Writer, members []member) {
 	onHost := map[string]int{}
 	for _, m := range members {
@@ -145,7 +146,7 @@ func warnOfSharedHost(stderr io.Writer, members []member) {
 	}
 }
 
-// run checks all input before it writes, and removes its files if it fails.
+// run writes the files of a new cluster. It validates all input first, and removes the written files if a later step fails.
 func (i *clusterInit) run() (files clusterFiles, err error) {
 	members, layoutErr := i.layout.place("--nodes", i.layout.nodes, nil)
 	plan, planErr := i.shards.plan(len(members))
@@ -175,7 +176,8 @@ func (i *clusterInit) run() (files clusterFiles, err error) {
 	if err := os.MkdirAll(i.dir, 0o700); err != nil {
 		return files, err
 	}
-	if err := os.Mkdir(filepath.Join(i.dir, caDir), 0o700); err != nil { // of two concurrent runs, only one gets past this
+	// If two runs use the same directory concurrently, this Mkdir succeeds for only one.
+	if err := os.Mkdir(filepath.Join(i.dir, caDir), 0o700); err != nil {
 		return files, err
 	}
 	defer func() {
@@ -247,7 +249,7 @@ func (i *clusterInit) write(members []member, plan shardPlan, password string, v
 	return files, os.WriteFile(files.PasswordFile, []byte(password+"\n"), 0o600)
 }
 
-// writeNodes creates the directories of the members, and records them in files. If it fails, it removes them.
+// writeNodes creates the members' directories, and records the members in files. On failure, it removes the new directories.
 func (i *clusterInit) writeNodes(files *clusterFiles, t clusterTemplate, members []member, validity time.Duration) (err error) {
 	files.shardPlan = t.plan
 	files.zones = t.zones

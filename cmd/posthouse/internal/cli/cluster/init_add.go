@@ -14,14 +14,14 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 )
 
-// clusterTemplate is what all node directories of one cluster have in common.
+// clusterTemplate holds the settings and files that all node directories of a cluster have in common.
 type clusterTemplate struct {
 	id       string
 	plan     shardPlan
 	nodes    []config.Node
-	zones    []string // of nodes; "" for a node without one
-	ca       []byte   // PEM
-	verifier []byte   // of the first administrator's password
+	zones    []string // parallel to nodes; "" if the node has no zone
+	ca       []byte   // the CA's certificate, in PEM
+	verifier []byte   // the verifier of the first administrator's password
 }
 
 func (t *clusterTemplate) addNode(n config.Node, zone string) {
@@ -31,7 +31,7 @@ func (t *clusterTemplate) addNode(n config.Node, zone string) {
 
 // readTemplate reads the node directories that cluster init has written to dir.
 func readTemplate(dir string) (t clusterTemplate, err error) {
-	entries, _ := os.ReadDir(dir) // an unreadable directory has no nodes
+	entries, _ := os.ReadDir(dir) // an unreadable directory is reported below as having no nodes
 	for _, e := range entries {
 		file := filepath.Join(dir, e.Name(), configFileName)
 		if _, err := os.Stat(file); err != nil {
@@ -62,14 +62,14 @@ func readTemplate(dir string) (t clusterTemplate, err error) {
 // existingMembers returns the names, hosts and port offsets of the template's nodes.
 func (t *clusterTemplate) existingMembers() (all []member) {
 	for _, n := range t.nodes {
-		host, text, _ := net.SplitHostPort(n.Raft) // config.Load has checked it
+		host, text, _ := net.SplitHostPort(n.Raft) // config.Load has validated the address
 		port, _ := strconv.Atoi(text)
 		all = append(all, member{Name: n.Name, Host: host, portOffset: port - portRaft})
 	}
 	return all
 }
 
-// runAdd writes the directories of the nodes in --add. It changes no existing file, and removes its own if it fails.
+// runAdd writes the directories of the nodes in --add. It changes no existing file, and removes the new directories on failure.
 // hasOffset reports whether --port-offset was given.
 func (i *clusterInit) runAdd(hasOffset bool) (files clusterFiles, err error) {
 	t, err := readTemplate(i.dir)
@@ -114,7 +114,7 @@ func printAddedNodes(w io.Writer, f clusterFiles) {
 	}
 }
 
-// spec returns the node as an argument of cluster add.
+// spec formats the node as an argument of cluster add: NAME=HOST or NAME=HOST:RAFT-PORT:ROUTER-PORT.
 func (m *member) spec() string {
 	if m.portOffset == 0 && !strings.Contains(m.Host, ":") {
 		return m.Name + "=" + m.Host

@@ -25,7 +25,7 @@ const (
 	portAdmin   = 8672
 	portMetrics = 9672
 
-	portStride = 10 // between nodes on the same host
+	portStride = 10 // the port offset between nodes on the same host
 )
 
 const defaultDataDir = "/var/lib/posthouse"
@@ -49,15 +49,15 @@ type member struct {
 
 	data          string
 	portOffset    int
-	sharesMachine bool // the host is loopback, or is also another node's
+	sharesMachine bool // the host is loopback, or another node has the same host
 }
 
-// address returns host with this node's variant of a conventional port.
+// address returns host:port, with the node's port offset added to the conventional port.
 func (m *member) address(host string, port int) string {
 	return net.JoinHostPort(host, strconv.Itoa(port+m.portOffset))
 }
 
-// hostKey is equal for nodes whose ports would collide.
+// hostKey returns the same key for nodes on the same host, whose ports could collide.
 func (m *member) hostKey() string {
 	if m.Host == "localhost" {
 		return "127.0.0.1"
@@ -70,7 +70,8 @@ func (m *member) node() config.Node {
 	return config.Node{Name: m.Name, Raft: m.address(m.Host, portRaft), Router: m.address(m.Host, portRouter)}
 }
 
-// place returns the nodes in the value of a flag, with ports that neither they nor the existing nodes share.
+// place parses the NAME=HOST values of the named flag, and returns the new nodes with their ports, data directories and zones.
+// Each new node gets ports that no other node on its host uses.
 func (l *layout) place(flag string, nodes []string, existing []member) ([]member, error) {
 	all, err := parseMembers(flag, nodes, existing)
 	if err := cmp.Or(err, command.AtLeast("port-offset", l.portOffset, 0)); err != nil {
@@ -93,7 +94,7 @@ func (l *layout) place(flag string, nodes []string, existing []member) ([]member
 		m.sharesMachine = target.IsLoopback(m.Host) || onHost[m.hostKey()] > 1
 		switch m.data = cmp.Or(l.data, defaultDataDir); {
 		case l.data == "" && target.IsLoopback(m.Host):
-			m.data = "data" // next to the configuration, so that a trial needs no privileges
+			m.data = "data" // next to the configuration, so that a local test needs no privileges
 		case m.sharesMachine && len(all) > 1:
 			m.data = path.Join(m.data, m.Name)
 		}
@@ -102,7 +103,7 @@ func (l *layout) place(flag string, nodes []string, existing []member) ([]member
 	return added, assignZones(added, l.zones)
 }
 
-// parseMembers returns the existing nodes, followed by those in the value of a flag.
+// parseMembers returns the existing nodes, followed by the nodes parsed from the NAME=HOST values of the named flag.
 func parseMembers(flag string, nodes []string, existing []member) ([]member, error) {
 	example := "for example " + flag + " a=10.0.0.1,b=10.0.0.2,c=10.0.0.3"
 	if len(nodes) == 0 {
@@ -121,7 +122,8 @@ func parseMembers(flag string, nodes []string, existing []member) ([]member, err
 		if err := cmp.Or(command.CheckName(flag, name), checkHost(flag, m.Host)); err != nil {
 			return nil, err
 		}
-		// Names are compared without case, as they are in certificates. Every node's certificate names localhost.
+		// Names are case-insensitive, as in certificates. The name localhost is reserved because every node's certificate
+		// contains it.
 		sameName := func(other member) bool { return strings.EqualFold(other.Name, name) }
 		switch {
 		case slices.Contains([]string{caDir, passwordFileName, "localhost", "127.0.0.1"}, strings.ToLower(name)):
@@ -202,7 +204,7 @@ func nodeConfig(t clusterTemplate, m member) []byte {
 	return b
 }
 
-// nodeEntry returns a node as an item of cluster.nodes.
+// nodeEntry formats a node as a YAML item of cluster.nodes.
 func nodeEntry(n config.Node) string {
 	return fmt.Sprintf("- {name: %q, raft: %q, router: %q}", n.Name, n.Raft, n.Router)
 }

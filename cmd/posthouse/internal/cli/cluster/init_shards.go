@@ -14,8 +14,8 @@ import (
 const (
 	maxMembers = 7
 
-	// A cluster that is meant to grow gets these. Twelve shards divide evenly among 3, 4 and 6 members, and among the one
-	// to three members of a zone. More would cost idle CPU, and leave each shard less memory.
+	// The defaults for a cluster that is meant to grow. Twelve shards divide evenly among 3, 4 and 6 members, and among the one
+	// to three members of a zone. More shards would use more CPU when idle, and leave each shard less memory.
 	growingShards   = 12
 	growingReplicas = 3
 )
@@ -28,13 +28,13 @@ type shardFlags struct {
 	replicas int
 }
 
-// shardPlan is how a cluster divides and replicates its messages.
+// shardPlan says how many shards a cluster has, and how many members store each shard.
 type shardPlan struct {
 	Shards   int `json:"shards"`
 	Replicas int `json:"replicas"` // 0: every member stores every shard
 
-	members int    // the size that the cluster may reach
-	reason  string // for the number of shards
+	members int    // the number of members that the cluster may grow to
+	reason  string // explains the number of shards to the operator
 }
 
 func (s *shardFlags) declare(set *pflag.FlagSet) {
@@ -67,7 +67,7 @@ func (s *shardFlags) check(nodes int) error {
 	return nil
 }
 
-// plan chooses what the flags leave open, for a cluster that starts with the given number of nodes.
+// plan returns the shardPlan for a cluster that starts with the given number of nodes, using defaults for absent flags.
 func (s *shardFlags) plan(nodes int) (shardPlan, error) {
 	if err := s.check(nodes); err != nil {
 		return shardPlan{}, err
@@ -76,13 +76,13 @@ func (s *shardFlags) plan(nodes int) (shardPlan, error) {
 	if !s.set.Changed("replicas") && s.growTo > growingReplicas {
 		p.Replicas = growingReplicas
 	}
-	// The last node of an even number adds no fault tolerance. It is useful only if it adds space.
+	// An even number of nodes tolerates no more failures than one node fewer, so the last node is useful only if it adds space.
 	if nodes%2 == 0 && !p.spreadsOver(nodes) {
 		return p, exit.Usagef("--nodes: %d nodes tolerate no more failures than %d; list an odd number, usually 3, "+
 			"or 4 or 6 with --replicas 3", nodes, nodes-1)
 	}
 
-	// Without --grow-to the size is open, and too few shards could not be corrected later.
+	// Without --grow-to, assume the largest cluster, because the number of shards cannot be raised later.
 	largest := maxMembers
 	if s.growTo > 0 {
 		largest = s.growTo

@@ -12,10 +12,10 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 )
 
-// minZones is the fewest zones with which a quorum can survive the loss of any one.
+// minZones is the smallest number of zones with which a quorum can survive the loss of any one zone.
 const minZones = 3
 
-// assignZones sets the members' zones from the value of --zones, which must name all of them or none.
+// assignZones sets the members' zones from the value of --zones, which must name every member or be empty.
 func assignZones(members []member, zones []string) error {
 	for _, text := range zones {
 		name, zone, _ := strings.Cut(strings.TrimSpace(text), "=")
@@ -41,7 +41,8 @@ func assignZones(members []member, zones []string) error {
 	return nil
 }
 
-// warnOfZones warns if the loss of one zone can stop the cluster. zones has each node's zone, or "" if it has none.
+// warnOfZones warns if the loss of one zone can stop the cluster. zones lists each node's zone, with "" for a node without a
+// zone.
 func warnOfZones(stderr io.Writer, zones []string, plan shardPlan) {
 	inZone := map[string]int{}
 	for _, zone := range zones {
@@ -57,7 +58,7 @@ func warnOfZones(stderr io.Writer, zones []string, plan shardPlan) {
 		fmt.Fprintf(stderr, "warning: the nodes are in only %s, so losing one zone can stop the cluster; use at least %d\n",
 			human.Plural(len(inZone), "zone"), minZones)
 	default:
-		// Meta is on every member, so it needs a majority of all nodes, wherever the shards are.
+		// The meta group has a replica on every member, so meta needs a majority of all nodes, however the shards are placed.
 		for _, zone := range slices.Sorted(maps.Keys(inZone)) {
 			if 2*inZone[zone] >= len(zones) {
 				fmt.Fprintf(stderr, "warning: zone %s has %d of the %d nodes, so the others are no quorum if it fails; "+

@@ -204,13 +204,14 @@ func parsePeer(text string) (admin.Peer, error) {
 // memberChange is the change that a command line asks for.
 type memberChange struct {
 	admin.ChangeMembersRequest
-	newDisk  string // the member that gets an empty directory; the request is then empty
+	newDisk  string // the member whose data directory is replaced; the request is then empty
 	hasMoves bool   // the dry run has found replicas to move
 }
 
 func (m memberChange) resizes() bool { return len(m.Add)+len(m.Remove) > 0 }
 
-// placesShards reports whether the change can move replicas. Other changes do not wait for the moves of an earlier one.
+// placesShards reports whether the change can move replicas. Only such a change waits for moves, including moves that an earlier
+// change started.
 func (m memberChange) placesShards() bool { return m.resizes() || (m.Rebalance && len(m.Resume) == 0) }
 
 // arriving returns the members that must be healthy voters when the change has finished.
@@ -228,7 +229,7 @@ func peerNames(peers []admin.Peer) (names []string) {
 	return names
 }
 
-// describe returns the change as a phrase, with verbs such as "add" or, if done, "added".
+// describe returns the change as a phrase, such as "add d and remove c". If done is set, the verbs are in the past tense.
 func (m memberChange) describe(done bool) string {
 	var parts []string
 	part := func(verb, past string, objects ...string) {
@@ -280,13 +281,13 @@ func (m memberChange) nextSteps(members []admin.Peer, finished bool) (steps []st
 		"On routers and edges that connect to the cluster, update connectors.")
 }
 
-// keepRunning warns against stopping the members that an unfinished change removes.
+// keepRunning returns a warning not to stop the leaving members until the change has finished.
 func keepRunning(leaving []string) string {
 	return fmt.Sprintf("Do not stop %s or delete any data yet: the cluster may still need that copy. A removed node exits with 78 "+
 		"by itself\n  when the change has finished, and `posthouse cluster status` then no longer lists it.", strings.Join(leaving, ", "))
 }
 
-// nodeList formats members as the value of cluster.nodes. Each one starts a new line.
+// nodeList formats members as the value of cluster.nodes, with a newline before each member.
 func nodeList(members []admin.Peer) (list string) {
 	for _, p := range members {
 		list += fmt.Sprintf("\n    - {name: %q, raft: %q, router: %q}", p.Name, p.Raft, p.Router)
@@ -294,7 +295,7 @@ func nodeList(members []admin.Peer) (list string) {
 	return list
 }
 
-// warnings returns the side effects of the change on the cluster in a view.
+// warnings returns the side effects that the change would have on the cluster that view describes.
 func (m memberChange) warnings(view admin.Cluster) (warnings []string) {
 	for _, member := range view.Nodes {
 		removed, leaving := slices.Contains(m.Remove, member.Name), member.State == admin.MemberLeaving
@@ -311,7 +312,7 @@ func (m memberChange) warnings(view admin.Cluster) (warnings []string) {
 	return warnings
 }
 
-// checkNewDisk returns an error unless every group keeps its quorum when the member loses its data.
+// checkNewDisk returns an error if any group would lose its quorum when the named member loses its data.
 func checkNewDisk(view admin.Cluster, name string) error {
 	member, ok := view.Member(name)
 	if !ok {

@@ -11,7 +11,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// movesSummary returns the number of moves and the bytes that they copy.
+// movesSummary formats the number of moves and the total size to copy.
 func movesSummary(moves []admin.ReplicaMove) string {
 	var bytes int64
 	for _, m := range moves {
@@ -25,7 +25,7 @@ func movesSummary(moves []admin.ReplicaMove) string {
 	return fmt.Sprintf("%s, about %s to copy", human.Plural(len(moves), "move"), config.FormatSize(bytes))
 }
 
-// printMoves prints a table of moves, unless there are none. Their progress comes from view.
+// printMoves prints a table of the moves, if there are any. view supplies the progress of each move.
 func printMoves(w io.Writer, view admin.Cluster, moves []admin.ReplicaMove) {
 	if len(moves) == 0 {
 		return
@@ -48,7 +48,7 @@ func moveName(m admin.ReplicaMove) string {
 	return fmt.Sprintf("shard %d from %s to %s", m.Shard, m.From, m.To)
 }
 
-// moveState describes how far a move has come.
+// moveState describes the progress of a move.
 func moveState(view admin.Cluster, m admin.ReplicaMove) string {
 	g, _ := view.Group(m.Shard)
 	replica, exists := g.LiveReplica(m.To)
@@ -67,18 +67,18 @@ func moveState(view admin.Cluster, m admin.ReplicaMove) string {
 	return "finishing"
 }
 
-// moveProgress counts the moves that one command follows. The cluster knows only those that remain, so a repeated
-// command starts again at 1.
+// moveProgress numbers the moves that a command waits for, as in "move 2 of 5". The cluster lists only the remaining moves, so a
+// repeated command starts again at 1.
 type moveProgress struct {
-	planned    []admin.ReplicaMove // as of the change
-	total      int                 // the most moves seen; another command may add some
+	planned    []admin.ReplicaMove // the moves that were planned when the change was committed
+	total      int                 // the highest number of moves seen; another command may add moves
 	notYetLive []string            // the added members that no view has shown as live yet
 	removed    []string            // the members that the command removes
 }
 
 // pending returns the lines that describe the unfinished moves in a view.
 func (p *moveProgress) pending(view admin.Cluster) (lines []string) {
-	// Once its members have left, a removal does not wait for moves that need the operator.
+	// Once the removed members have left, the command does not wait for blocked moves, which need the operator's action.
 	hasRemoved := len(p.removed) > 0 && len(stillMembers(view, p.removed)) == 0
 	canProceed := slices.ContainsFunc(view.Moves, func(m admin.ReplicaMove) bool { return m.Blocked == "" })
 	if len(view.Moves) == 0 || (hasRemoved && !canProceed) {
@@ -90,10 +90,10 @@ func (p *moveProgress) pending(view admin.Cluster) (lines []string) {
 		return member.Live
 	})
 	finished := p.total - len(view.Moves)
-	shown := map[string]bool{} // a member that is down blocks many moves for the same reason
+	shown := map[string]bool{} // Each reason is shown only once, because a member that is down blocks many moves for the same reason.
 	for i, m := range view.Moves {
 		if slices.ContainsFunc(p.notYetLive, func(name string) bool { return isMovingTo(view, m.Shard, name) }) {
-			m.Blocked = "" // a new member seems to be down until it is first polled; pendingArrival reports that wait
+			m.Blocked = "" // A new member appears to be down until it is first polled. pendingArrival already reports that wait.
 		}
 		hasNewObstacle := m.Blocked != "" && !shown[m.Blocked]
 		if i == 0 || m.Started || hasNewObstacle {
@@ -104,12 +104,12 @@ func (p *moveProgress) pending(view admin.Cluster) (lines []string) {
 	return lines
 }
 
-// unreported describes the finished moves that the groups in a view do not show yet. A member that lacks a shard hears
-// of its voters a moment later, and until then reports too few tolerated failures.
+// unreported describes the moves that have finished, but that view.Groups does not reflect yet. A member that does not store a
+// shard learns the shard's new voters a moment later, and until then reports too few tolerated failures.
 func (p *moveProgress) unreported(view admin.Cluster) (lines []string) {
 	for _, m := range p.planned {
 		if slices.ContainsFunc(view.Moves, func(left admin.ReplicaMove) bool { return left.Shard == m.Shard }) {
-			continue // the shard's voters are not final
+			continue // the shard still has a move pending, so its voters are not final
 		}
 		g, _ := view.Group(m.Shard)
 		replica, exists := g.LiveReplica(m.To)

@@ -10,8 +10,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// pending returns a line for each part of the change that has not finished in a view. It returns an error if a later
-// change has undone this one.
+// pending returns a line for each part of the change that is unfinished in view. It returns an error if a later change has undone
+// m.
 func (m memberChange) pending(view admin.Cluster) (lines []string, err error) {
 	for _, name := range m.arriving() {
 		member, ok := view.Member(name)
@@ -20,7 +20,7 @@ func (m memberChange) pending(view admin.Cluster) (lines []string, err error) {
 		}
 		lines = append(lines, pendingArrival(view, member)...)
 	}
-	replaces := len(m.Add) > 0 && len(m.Remove) > 0 // the new node may also take over from one that was already leaving
+	replaces := len(m.Add) > 0 && len(m.Remove) > 0 // The new node may also take over from a member that was already leaving.
 	for _, member := range view.Nodes {
 		drain, resume := slices.Contains(m.Drain, member.Name), slices.Contains(m.Resume, member.Name)
 		switch {
@@ -48,7 +48,7 @@ func (m memberChange) pending(view admin.Cluster) (lines []string, err error) {
 	return lines, nil
 }
 
-// handoversLeft returns the number of groups that a drained member leads, and can hand over.
+// handoversLeft returns the number of groups whose leadership a drained member still has and can transfer.
 func (m memberChange) handoversLeft(view admin.Cluster, member admin.Member) int {
 	left := member.LeaderCount
 	for _, g := range view.Groups {
@@ -59,8 +59,8 @@ func (m memberChange) handoversLeft(view admin.Cluster, member admin.Member) int
 	return left
 }
 
-// canHandOver reports whether a group has a live voter that is not drained after the change. The cluster itself ensures
-// that for a group on all members.
+// canHandOver reports whether the group has a live, undrained voter after the change. For a group that every member stores
+// (Placement is nil), the cluster itself ensures that there is such a voter.
 func (m memberChange) canHandOver(view admin.Cluster, g admin.Group) bool {
 	return g.Placement == nil || slices.ContainsFunc(g.Voters, func(name string) bool {
 		member, _ := view.Member(name)
@@ -68,7 +68,7 @@ func (m memberChange) canHandOver(view admin.Cluster, g admin.Group) bool {
 	})
 }
 
-// pendingArrival describes what keeps a member from being a healthy voter that is ready.
+// pendingArrival describes why the member is not yet a healthy, ready voter. It returns no lines once the member is ready.
 func pendingArrival(view admin.Cluster, m admin.Member) (lines []string) {
 	if !m.Live {
 		return []string{fmt.Sprintf("%s: waiting for the node to respond at %s", m.Name, m.Raft)}
@@ -97,7 +97,7 @@ func pendingArrival(view admin.Cluster, m admin.Member) (lines []string) {
 	return lines
 }
 
-// copyText describes the progress of a live replica, or returns "" if it is a healthy voter.
+// copyText describes how far a live replica has caught up, or returns "" for a healthy voter.
 func copyText(r admin.Replica) string {
 	switch {
 	case replicaState(r) == "":
@@ -138,7 +138,7 @@ func pendingRemoval(view admin.Cluster, m admin.Member) string {
 	return text
 }
 
-// pendingClients describes those of the named members that are running and may still serve clients.
+// pendingClients returns a line for each named member that is running and may still have clients.
 func pendingClients(view admin.Cluster, names []string) (lines []string) {
 	for _, m := range view.Nodes {
 		switch {

@@ -87,7 +87,7 @@ interrupted, you must repeat it before the node can start.`,
 		result.Contents = &report
 		return output.Print(env.Out, result, func(w io.Writer, r recoveryResult) {
 			if found.Report == nil {
-				// The preview could not show this.
+				// The preview could not show the contents, because the groups had not been imported yet.
 				printRecoveredContents(w, "has", report)
 				printNotes(w, report.Lines())
 			}
@@ -97,7 +97,7 @@ interrupted, you must repeat it before the node can start.`,
 	return cmd
 }
 
-// recoveryFlags holds the other survivors' files, and the losses that the operator accepts.
+// recoveryFlags holds the files that other surviving members have exported, and the losses that the operator accepts.
 type recoveryFlags struct {
 	imports, lost               []string
 	giveUp                      []int
@@ -221,9 +221,9 @@ func printRecovered(w io.Writer, r recoveryResult) {
 // recoveryProgress shows the step that a recovery is working on.
 type recoveryProgress struct {
 	w       io.Writer
-	step    string            // that bytes belongs to
+	step    string            // the step that the bytes field reports on
 	bytes   *offline.Progress // nil unless a step counts bytes
-	printed time.Time         // the last line about log entries, or the first entry
+	printed time.Time         // when applying was first called, or last printed a line
 }
 
 func (p *recoveryProgress) set(step string, done, total int64) {

@@ -29,24 +29,24 @@ type recoveryResult struct {
 	Warnings    []string                 `json:"warnings,omitempty"`
 	Refused     string                   `json:"refused,omitempty"` // why the command does not recover this directory
 	Recovered   bool                     `json:"recovered"`
-	Commands    []recoveryCommand        `json:"commands,omitempty"` // that supply the missing exports
+	Commands    []recoveryCommand        `json:"commands,omitempty"` // the commands that supply the missing exports
 
-	needExport []string // the members of which an export is needed, sorted
+	needExport []string // the members whose export is needed, sorted
 }
 
 type recoveryCommand struct {
-	Node    string `json:"node"` // where to run it
+	Node    string `json:"node"` // the node on which to run Command
 	Command string `json:"command"`
 }
 
 type recoveryGroup struct {
 	Name      string    `json:"name"`
 	State     string    `json:"state"`            // current, intact, incomplete, stale, missing or damaged
-	Node      string    `json:"copyOf,omitempty"` // whose copy the recovery uses
+	Node      string    `json:"copyOf,omitempty"` // the node whose copy the recovery uses
 	Holders   []string  `json:"storedOn"`
 	LastIndex uint64    `json:"lastIndex"`
 	LastWrite time.Time `json:"lastWrite,omitzero"`
-	// Missing is the number of later entries that MissingOn is known to have committed. There may be more.
+	// Missing is the number of entries after LastIndex that the member MissingOn is known to have committed. More may be missing.
 	Missing   uint64 `json:"knownMissing"`
 	MissingOn string `json:"knownMissingOn,omitempty"`
 }
@@ -85,19 +85,19 @@ func newRecoveryResult(n offline.Node, p node.RecoveryPreview, flags recoveryFla
 		r.warn("NO RESPONSE FROM %s. A member that is only stopped, paused or partitioned still has its data, and may be accepting "+
 			"messages. Start or reconnect it instead. Recover only if the data of a quorum is lost for good.", strings.Join(unreachable, ", "))
 	}
-	// The flags that accept a loss are suggested last, once every survivor has been consulted.
+	// The checks that suggest a flag to accept a loss come last, so that the operator first imports every survivor's data.
 	r.Refused = cmp.Or(p.RefusalReason, r.checkFlags(flags))
 	if r.Refused == "" && p.Merged {
 		r.Refused = r.checkExports(p)
 	}
 	r.Refused = cmp.Or(r.Refused, r.checkStale(p, flags), r.checkMissing(flags), r.checkIncomplete(flags))
 	if p.Merged && r.Refused != "" {
-		r.Contents = nil // it would show the absent shards as empty
+		r.Contents = nil // the report would show the absent shards as empty
 	}
 	return r
 }
 
-// checkFlags refuses flags that contradict the data. Like the other checks, it returns the reason for a refusal, or "".
+// checkFlags refuses flags that contradict the data. Like the other check methods, it returns the refusal reason, or "".
 func (r *recoveryResult) checkFlags(flags recoveryFlags) string {
 	for _, name := range flags.lost {
 		switch r.memberState(name) {
@@ -118,11 +118,12 @@ func (r *recoveryResult) checkFlags(flags recoveryFlags) string {
 	return ""
 }
 
-// checkExports refuses while a member that is not accounted for may have a better copy of a group. It sets r.unheard.
+// checkExports refuses the recovery if a member that is neither imported nor named in --lost may have a better copy of a group.
+// It lists these members in r.needExport.
 func (r *recoveryResult) checkExports(p node.RecoveryPreview) string {
 	var groupProblems []string
 	for i, a := range p.Replicas {
-		// A member that runs with an empty directory must be named too, because its volume may only be unmounted.
+		// A member that runs with an empty directory must also be named in --lost, because its volume may merely be unmounted.
 		needExport := slices.DeleteFunc(slices.Clone(a.Unchecked), func(name string) bool { return r.memberState(name) == "lost" })
 		if len(needExport) == 0 {
 			continue
@@ -190,7 +191,7 @@ const betterCopy = "import another node's copy (see `posthouse cluster export-sh
 func (r *recoveryResult) checkIncomplete(flags recoveryFlags) string {
 	var problems []string
 	for _, g := range r.Groups {
-		// Meta is never given up: the subscriptions are rebuilt from the shards.
+		// --give-up-shard does not apply to meta, because the recovery rebuilds the subscriptions from the shards.
 		lacksMeta := g.Name == "meta" && !g.hasCopy()
 		if lacksMeta || g.State == "incomplete" {
 			problems = append(problems, g.Name+" is "+g.State)
@@ -202,7 +203,7 @@ func (r *recoveryResult) checkIncomplete(flags recoveryFlags) string {
 	return fmt.Sprintf("%s; %s, or pass --allow-incomplete to accept the loss", strings.Join(problems, ", "), betterCopy)
 }
 
-// addCommands adds the commands that export the shards of the unheard members, and that repeat the recovery with them.
+// addCommands suggests an export command for each member in r.needExport, and a recover command that imports the exported files.
 func (r *recoveryResult) addCommands(cmd *cobra.Command, flags recoveryFlags) {
 	if len(r.needExport) == 0 {
 		return
@@ -213,7 +214,8 @@ func (r *recoveryResult) addCommands(cmd *cobra.Command, flags recoveryFlags) {
 		}
 		return " --" + name + " " + shellWord(cmd.Flag(name).Value.String())
 	}
-	// The other nodes probably use the same path, except where it has the node's name, as in node-a.yaml or a/posthouse.yaml.
+	// The other nodes probably use the same --config path, except for a node name in the path, as in node-a.yaml or
+	// a/posthouse.yaml.
 	namedAfterNode := regexp.MustCompile(`([ /-])` + regexp.QuoteMeta(r.Node) + `([./])`)
 	files := slices.Clone(flags.imports)
 	for _, name := range r.needExport {

@@ -16,8 +16,8 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 )
 
-// newSupportBundle returns a command that removes nothing from what it collects: it asks only for responses that hold no
-// secrets and no messages.
+// newSupportBundle returns the support-bundle command. The command redacts nothing, because it requests only responses that
+// contain no secrets and no messages.
 func newSupportBundle(env *command.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "support-bundle [FILE]",
@@ -47,7 +47,7 @@ The archive contains no passwords, tokens, keys or message bodies. It does conta
 			for _, name := range slices.Sorted(maps.Keys(b.missing)) {
 				r.Missing = append(r.Missing, fmt.Sprintf("%s: %v", name, b.missing[name]))
 			}
-			b.files["conditions.txt"] = b.conditions() // its name sorts first
+			b.files["conditions.txt"] = b.conditions() // this name sorts first in the archive
 			b.files["missing.txt"] = []byte(strings.Join(r.Missing, "\n"))
 			return writeZip(w, b.files)
 		})

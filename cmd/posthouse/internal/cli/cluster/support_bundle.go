@@ -24,8 +24,9 @@ import (
 // cpuProfileTime is how long a node records its CPU profile before it answers.
 const cpuProfileTime = 2 * time.Second
 
-// bundleSources maps the files of a node to their paths in the admin API. Every node is asked for the cluster's state too, because
-// their views differ in an outage. Profiles hold call stacks, and not the contents of memory.
+// bundleSources maps each file in a node's directory of the archive to the admin API path that supplies the file. Every node is
+// asked for cluster.json, because the nodes' views differ during an outage. Profiles contain call stacks, not the contents of
+// memory.
 var bundleSources = map[string]string{
 	"node.json":      admin.PathNode,
 	"cluster.json":   admin.PathCluster + "?details=true",
@@ -42,7 +43,8 @@ var bundleSources = map[string]string{
 // administratorsFiles are the sources that need the role administrator.
 var administratorsFiles = []string{"settings.json", "log.txt", "goroutines.txt", "heap.pprof", "cpu.pprof"}
 
-// bundle holds what has been collected. Its keys are paths in the archive, or "nodes/NODE" for a node that is missing altogether.
+// bundle holds the collected files, and the errors of the missing files. The keys of both maps are paths in the archive. A node
+// that did not respond at all has the single key "nodes/NODE" in missing.
 type bundle struct {
 	env     *command.Env
 	files   map[string][]byte
@@ -50,16 +52,17 @@ type bundle struct {
 	skipped []string // the sources that the user may not read
 }
 
-// nodeResponses holds what one node has answered, by file.
+// nodeResponses holds one node's responses and errors, keyed by the file names in bundleSources.
 type nodeResponses struct {
 	mu     sync.Mutex
 	files  map[string][]byte
 	errors map[string]error
 }
 
-// collect asks the nodes of --api, and then the others that those know. It fails only if it gets nothing.
+// collect fetches the files of the nodes in --api, and then of the other nodes that their responses mention. It fails only if no
+// node responds.
 func (b *bundle) collect(ctx context.Context) error {
-	// If the node does not say who the user is, it is better to ask for too much than to miss a profile.
+	// If WhoAmI fails, request everything, because a refused request is better than a missing profile.
 	if me, err := b.env.Admin.WhoAmI(ctx); err == nil && !target.HasLevel(me, auth.Administrator) {
 		b.skipped = administratorsFiles
 	}
@@ -78,7 +81,7 @@ func (b *bundle) collect(ctx context.Context) error {
 	maps.DeleteFunc(others, func(name, _ string) bool { return answered[name] != nil })
 	b.fetch(ctx, b.peerURLs(others))
 
-	// The list is the same on every node, and building it would distort the CPU profiles.
+	// Fetch the subscriptions once, and last: the list is the same on every node, and building it would distort the CPU profiles.
 	if list, err := b.env.Admin.Get(ctx, admin.PathSubscriptions); err != nil {
 		b.missing["subscriptions.json"] = err
 	} else {
@@ -87,7 +90,7 @@ func (b *bundle) collect(ctx context.Context) error {
 	return nil
 }
 
-// discover adds the nodes that r mentions to addresses, by name. An address is empty if it is unknown.
+// discover adds the nodes that r mentions to addresses, which maps node names to admin API addresses ("" if unknown).
 func (b *bundle) discover(r *nodeResponses, addresses map[string]string) {
 	for _, router := range decodeResponse[admin.Network](r, "network.json").Nodes {
 		for _, name := range append(router.Edges, router.Name) {
@@ -106,13 +109,14 @@ func memberAdminAddress(m admin.Member) string {
 	if m.Status == nil {
 		return ""
 	}
-	// The listener's own host is often 0.0.0.0.
+	// Use the host of the Raft address, because the admin listener's host is often 0.0.0.0.
 	host, _, _ := net.SplitHostPort(m.Raft)
 	_, port, _ := net.SplitHostPort(m.Status.Admin)
 	return net.JoinHostPort(host, port)
 }
 
-// peerURLs returns the URLs of the discovered nodes that can be asked, and records the rest as missing.
+// peerURLs returns the URLs of the discovered nodes. A node whose address is unknown, or that may not be sent the login, is
+// recorded as missing instead.
 func (b *bundle) peerURLs(addresses map[string]string) map[string]string {
 	urls := map[string]string{}
 	for name, address := range addresses {
@@ -128,8 +132,9 @@ func (b *bundle) peerURLs(addresses map[string]string) map[string]string {
 	return urls
 }
 
-// fetch stores the files of the nodes in urls, whose keys are provisional names. It returns those that have answered, by name.
-// All requests run at once: a node whose status hangs may still give the profile that explains why.
+// fetch requests and stores the files of the nodes in urls, whose keys are provisional node names. It returns the responses by
+// the name that each node reports. All requests run concurrently, because a node whose status request hangs may still return the
+// profile that explains the hang.
 func (b *bundle) fetch(ctx context.Context, urls map[string]string) map[string]*nodeResponses {
 	asked := map[string]*nodeResponses{}
 	var wg sync.WaitGroup
@@ -180,7 +185,7 @@ func (r *nodeResponses) get(ctx context.Context, client admin.Client, file strin
 	r.files[file] = data
 }
 
-// conditions returns the cluster's conditions as each node has seen them.
+// conditions returns the contents of conditions.txt: the cluster's conditions as seen by each node.
 func (b *bundle) conditions() (text []byte) {
 	for _, name := range slices.Sorted(maps.Keys(b.files)) {
 		var view admin.Cluster
@@ -195,13 +200,13 @@ func (b *bundle) conditions() (text []byte) {
 	return text
 }
 
-// decode returns the contents of a JSON file, or the zero value if the node has not given it.
+// decodeResponse decodes one of the JSON files in r. It returns the zero value if the node did not supply the file.
 func decodeResponse[T any](r *nodeResponses, file string) (v T) {
 	_ = json.Unmarshal(r.files[file], &v)
 	return v
 }
 
-// directory returns a node's directory in the archive.
+// bundleDirectory returns a node's directory in the archive.
 func bundleDirectory(node string) string {
 	return "nodes/" + url.PathEscape(strings.ReplaceAll(node, ":", "_"))
 }

@@ -56,7 +56,7 @@ this command.`,
 	return cmd
 }
 
-// checkUpgraded returns an error unless the view shows the level that all members support.
+// checkUpgraded returns an error unless the view shows which feature level all members support.
 func checkUpgraded(view admin.Cluster) error {
 	switch {
 	case len(view.FeatureLevelBlockers) > 0:

@@ -20,31 +20,34 @@ import (
 
 const (
 	watchInterval = 200 * time.Millisecond
-	// watchTimeout bounds one request for a view, so that a member that hangs does not hide the others.
+	// watchTimeout limits each request for a view, so that the watcher fails over from a member that hangs.
 	watchTimeout = 8 * time.Second
-	// plainInterval is the least time between two progress reports that are not written to a terminal.
+	// plainInterval is the minimum time between two progress reports when the output is not a terminal.
 	plainInterval = 2 * time.Second
 )
 
 // errUnfinished means that a watch has reached its time limit.
 var errUnfinished = errors.New("not finished")
 
-// clusterWatcher polls the cluster and shows the progress of a change. It starts with the node at --api, and turns to
-// the other members when that node does not respond.
+// clusterWatcher polls the cluster's status (a "view") and shows the progress of a change.
+//
+// The change itself may stop the node that is being polled, so the watcher keeps a list of sources. It starts with the node at
+// --api, and adds the members that each view lists. The watcher polls the first source every 200 ms. It fails over to the next
+// source if the poll fails or takes 8 s, or if the view has an old member list or a group without a leader.
 type clusterWatcher struct {
-	id            string      // of the cluster
-	first         string      // the member whose view the node at --api has returned
-	sources       []apiSource // the first one is in use
+	id            string      // the cluster's ID
+	first         string      // the member that produced the first view
+	sources       []apiSource // sources[0] is the one being polled
 	out           io.Writer
 	Env           *command.Env
-	leaving       []string // the members that must not become sources
-	sourceLeaving bool     // the node at --api is leaving, and was the only source
+	leaving       []string // members being removed, which must not become sources
+	sourceLeaving bool     // the node at --api is leaving, and no remaining member was running
 
 	shown   []string // the last progress report
 	shownAt time.Time
 }
 
-// apiSource is a node that can report on the cluster.
+// apiSource is a node that the watcher can poll.
 type apiSource struct {
 	member string // empty if the node at --api is not a member
 	client *admin.Client
@@ -64,7 +67,8 @@ func (w *clusterWatcher) learn(view admin.Cluster) {
 			continue
 		}
 		address := adminAddress(m)
-		// As elsewhere, a login goes to another address only if the user's CA vouches for it, or on this machine.
+		// If there is a login, use a discovered address only if the user's CA verifies the node, or if the address is loopback
+		// and the password or token is not from a context.
 		if address != "" && ((t.User == "" && t.Token == "") || (t.TLS && t.CA != "") || (t.SecretContext == "" && config.IsLoopback(address))) {
 			client := *env.Admin
 			client.URL = t.URL.Scheme + "://" + address
@@ -88,11 +92,12 @@ func adminAddress(m admin.Member) string {
 	return net.JoinHostPort(host, port)
 }
 
-// client returns the client of the node in use.
+// client returns the admin client of the current source.
 func (w *clusterWatcher) client() *admin.Client { return w.sources[0].client }
 
-// avoid stops using the members that are about to be removed. It returns an error if members that stay are running, but
-// none responds. If none is running yet, the watch starts at the node at --api, and learns of the new members there.
+// avoid stops polling the members that are about to be removed. It returns an error if some remaining members are running, but
+// none of them responds. If no remaining member is running yet, the watcher keeps polling the node at --api, and learns the new
+// members' addresses from that node.
 func (w *clusterWatcher) avoid(ctx context.Context, view admin.Cluster, leaving []string) error {
 	for _, m := range view.Nodes {
 		if len(leaving) > 0 && m.State == admin.MemberLeaving { // the change may let an earlier removal finish
@@ -123,7 +128,7 @@ func (w *clusterWatcher) avoid(ctx context.Context, view admin.Cluster, leaving 
 		"set --api to a member that stays, or pass --no-wait", self.Name)
 }
 
-// view returns the view of the node in use.
+// view fetches a view from the current source, and verifies that the expected node and cluster have responded.
 func (w *clusterWatcher) view(ctx context.Context) (admin.Cluster, error) {
 	ctx, cancel := context.WithTimeout(ctx, watchTimeout)
 	defer cancel()
@@ -135,8 +140,8 @@ func (w *clusterWatcher) view(ctx context.Context) (admin.Cluster, error) {
 	return view, err
 }
 
-// watch polls until a view has at least the given version of the member list, and pending returns no lines for it. It
-// shows the lines meanwhile. After limit, unless that is 0, it returns errUnfinished.
+// watch polls until a view has at least the given version of the member list, and pending returns no lines for that view. Until
+// then, watch shows the lines as progress. If limit is not 0, watch returns errUnfinished after that time.
 func (w *clusterWatcher) watch(ctx context.Context, limit time.Duration, version uint64,
 	pending func(admin.Cluster) ([]string, error)) (admin.Cluster, error) {
 	defer w.clear()
@@ -182,7 +187,7 @@ func leaderless(view admin.Cluster) bool {
 	return slices.ContainsFunc(view.Groups, func(g admin.Group) bool { return g.Leader == "" })
 }
 
-// show reports progress. On a terminal the lines replace the previous ones. Otherwise the new lines are appended.
+// show reports progress. On a terminal, the lines replace the previous report. Otherwise only the changed lines are appended.
 func (w *clusterWatcher) show(lines []string) {
 	if slices.Equal(lines, w.shown) {
 		return

@@ -17,26 +17,28 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Confirmation guards a command that destroys something. All such commands behave alike:
+// Confirmation guards a destructive command, so that all such commands behave alike:
 //
 //   - --dry-run prints the preview, and changes nothing.
 //   - --yes proceeds without a preview.
-//   - Otherwise the command lists its losses, if it has any, and asks on the terminal. Without a terminal it fails.
-//   - If it would drop far more messages by the time of the answer, it asks again.
+//   - Otherwise, if there are losses, the command lists them and prompts on the terminal. Without a terminal, the command fails.
+//   - Backlogs can grow while the prompt waits. If the user confirms 100 drops and Preview.Recount then finds more than 200
+//     (twice as many), the command asks again.
 type Confirmation struct {
 	cmd         *cobra.Command
 	Yes, DryRun bool // the values of --yes and --dry-run
 }
 
-// Preview is what a command would do.
+// Preview describes what a command would do.
 type Preview struct {
-	// Losses complete the words "this command", as in "drops 3 messages of billing". Their names need not be escaped.
+	// Losses are phrases that follow the words "this command", such as "drops 3 messages of billing". The caller need not escape
+	// the names in a phrase.
 	Losses []string
 	// Print prints the result of --dry-run.
 	Print func() error
 
-	// Drops is the number of messages that the losses name. Recount, if set, returns that number as it is now. A command
-	// needs them if its request cannot bound what it drops.
+	// Drops is the number of messages that Losses says are dropped. Recount, if set, recomputes that number after the user has
+	// confirmed. A command sets both fields if its request cannot limit the number of drops.
 	Drops   uint64
 	Recount func() (uint64, error)
 }
@@ -48,7 +50,7 @@ func NewConfirmation(cmd *cobra.Command) *Confirmation {
 	return c
 }
 
-// NewConfirmationWithoutDryRun adds only --yes, for a command that cannot preview all that it does.
+// NewConfirmationWithoutDryRun adds only --yes to cmd. It is for commands that cannot preview all their effects.
 func NewConfirmationWithoutDryRun(cmd *cobra.Command) *Confirmation {
 	c := &Confirmation{cmd: cmd}
 	cmd.Flags().BoolVarP(&c.Yes, "yes", "y", false, "do not ask for confirmation")
@@ -87,10 +89,10 @@ func (c *Confirmation) Proceed(getPreview func() (Preview, error)) (ok bool, err
 	return true, nil
 }
 
-// maxLosses limits the losses that a question lists. --dry-run lists all.
+// maxLosses is the maximum number of losses that a prompt lists. --dry-run lists all losses.
 const maxLosses = 20
 
-// ListLosses returns the text that follows "this command".
+// ListLosses formats losses as the text that follows the words "this command".
 func ListLosses(losses []string) string {
 	if len(losses) == 1 {
 		return " " + human.Escape(losses[0]) + "."
@@ -107,8 +109,7 @@ func ListLosses(losses []string) string {
 	return text.String()
 }
 
-// PreviewOf returns the preview of a command whose dry run has nothing to show but its losses. result is the JSON
-// output.
+// PreviewOf returns a Preview whose text output is only the list of losses. result is the JSON output of the dry run.
 func (env *Env) PreviewOf(result any, losses ...string) Preview {
 	return Preview{Losses: losses, Print: func() error {
 		return output.Print(env.Out, result, func(w io.Writer, _ any) {
@@ -123,19 +124,19 @@ func (env *Env) PreviewOf(result any, losses ...string) Preview {
 	}}
 }
 
-// dryRunResult is the JSON output of a dry run for which the admin API has none.
+// dryRunResult is the JSON output of a dry run when the admin API provides no result to print.
 type dryRunResult struct {
 	DryRun bool     `json:"dryRun"`
 	Losses []string `json:"losses"`
 }
 
-// PreviewLosses is PreviewOf with a dryRunResult.
+// PreviewLosses is like PreviewOf, with a dryRunResult as the JSON output.
 func (env *Env) PreviewLosses(losses ...string) Preview {
 	return env.PreviewOf(dryRunResult{DryRun: true, Losses: append([]string{}, losses...)}, losses...)
 }
 
-// NewRemove completes cmd as a command that calls remove after confirmation. loss and done are formats for its
-// argument.
+// NewRemove makes cmd a command that takes a name, asks for confirmation and calls remove. loss and done are format strings with
+// one verb for the name: loss is shown in the prompt, and done after the removal.
 func NewRemove(env *Env, cmd *cobra.Command, loss, done string,
 	remove func(context.Context, admin.DeleteRequest) (any, error)) *cobra.Command {
 	confirm := NewConfirmation(cmd)

@@ -14,8 +14,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Env is what the commands of one root share: the global flags, and the connection of the command that runs.
-// Commands are built before the flags are parsed, so they may read it only in RunE.
+// Env holds the state that the commands under one root share: the global flags, and the running command's connection. Commands
+// are built before the flags are parsed, so a command may read Env only in RunE.
 type Env struct {
 	Server  target.Flags   // the flags that select a node and a login
 	Out     output.Printer // --output, and the command's standard output
@@ -24,10 +24,10 @@ type Env struct {
 	Admin   *admin.Client  // nil unless the command was passed to UseAdminAPI
 }
 
-// Offline is the annotation of a command that needs no node, although the other commands of its group do.
+// Offline is the annotation that marks a command that needs no node. UseAdminAPI skips such a command.
 const Offline = "offline"
 
-// UseAdminAPI makes the commands, or those under them, set Target and Admin before they run. It returns commands.
+// UseAdminAPI makes the given commands and their subcommands set env.Target and env.Admin before they run. It returns commands.
 func (env *Env) UseAdminAPI(commands ...*cobra.Command) []*cobra.Command {
 	for _, cmd := range commands {
 		if cmd.HasSubCommands() {
@@ -39,7 +39,7 @@ func (env *Env) UseAdminAPI(commands ...*cobra.Command) []*cobra.Command {
 	return commands
 }
 
-// connectFirst makes cmd open the admin API before it runs, and explain refused logins.
+// connectFirst wraps cmd.RunE so that the command first opens the admin API, and explains a refused login.
 func (env *Env) connectFirst(cmd *cobra.Command) {
 	run := cmd.RunE
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -57,7 +57,7 @@ func (env *Env) connectFirst(cmd *cobra.Command) {
 	}
 }
 
-// OpenAdmin sets Target and Admin.
+// openAdmin sets env.Target and env.Admin.
 func (env *Env) openAdmin(cmd *cobra.Command) error {
 	if err := env.Server.CheckUserFilter(cmd); err != nil {
 		return err
@@ -69,7 +69,7 @@ func (env *Env) openAdmin(cmd *cobra.Command) error {
 	return nil
 }
 
-// SelectTarget sets Target. It may prompt for a password, so call it before a timeout starts.
+// SelectTarget sets env.Target. It may prompt for a password, so call it before starting a timeout.
 func (env *Env) SelectTarget(cmd *cobra.Command, p *target.Protocol) (err error) {
 	env.Target, err = env.Server.Select(cmd, p)
 	return err

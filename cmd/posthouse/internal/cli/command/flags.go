@@ -45,10 +45,10 @@ func (d *Duration) Set(text string) error {
 	return err
 }
 
-// numberFlag gives one of pflag's integer or duration flags the syntax that settings have, as in 50,000 and 1w.
+// numberFlag wraps an integer or duration flag so that the flag accepts the syntax of settings, such as 50,000 and 1w.
 type numberFlag struct{ pflag.Value }
 
-// Set implements pflag.Value. It leaves other text, such as a negative number, to the flag itself.
+// Set implements pflag.Value. Text in any other syntax, such as a negative number, goes to the wrapped flag unchanged.
 func (f numberFlag) Set(text string) error {
 	if n, err := model.ParseCount(text); err == nil {
 		text = strconv.FormatUint(n, 10)
@@ -58,7 +58,7 @@ func (f numberFlag) Set(text string) error {
 	return f.Value.Set(text)
 }
 
-// useNumberFlags makes a numberFlag of each integer and duration flag of cmd and its subcommands.
+// useNumberFlags wraps each integer and duration flag of cmd and its subcommands in a numberFlag.
 func useNumberFlags(cmd *cobra.Command) {
 	cmd.Flags().VisitAll(func(f *pflag.Flag) {
 		if slices.Contains([]string{"int", "int32", "int64", "uint", "uint32", "uint64", "duration"}, f.Value.Type()) {
@@ -73,7 +73,9 @@ func useNumberFlags(cmd *cobra.Command) {
 	}
 }
 
-// Replacement returns the values of a list flag without empty ones, or nil if the flag is absent.
+// Replacement returns the new value of a stored list, such as a user's roles, for a flag that replaces the whole list. The result
+// is values without the empty strings, so an empty flag clears the list. The result is nil if the flag is absent, which leaves
+// the list unchanged.
 func Replacement(cmd *cobra.Command, flag string, values []string) *[]string {
 	if !cmd.Flags().Changed(flag) {
 		return nil
@@ -96,7 +98,8 @@ func ParseValidity(s string) (time.Duration, error) {
 // validName matches the names of contexts, clusters and nodes.
 var validName = regexp.MustCompile(`^[A-Za-z0-9]([A-Za-z0-9._-]{0,62}[A-Za-z0-9])?$`)
 
-// CheckName returns a usage error, which begins with what, unless name is valid for a context, a cluster or a node.
+// CheckName returns a usage error unless name is valid for a context, a cluster or a node. The argument what is the error's
+// prefix.
 func CheckName(what, name string) error {
 	if !validName.MatchString(name) {
 		return exit.Usagef("%s: %q is not a valid name; use up to 64 letters and digits, with . _ - between them", what, name)

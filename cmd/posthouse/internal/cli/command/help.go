@@ -13,10 +13,10 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 )
 
-// FlagHelp is the annotation of a command that lays out the help of its flags itself. Its value is that help.
+// FlagHelp is a command annotation whose value replaces the generated list of flags in the command's help.
 const FlagHelp = "flag-help"
 
-// flagHeading is the annotation of a flag that the help lists under a heading of its own.
+// flagHeading is a flag annotation whose value is the heading under which the help lists the flag.
 const flagHeading = "heading"
 
 // GroupFlags makes the help list the named flags under a heading. Headings and flags appear in the order in which the flags
@@ -29,7 +29,7 @@ func GroupFlags(flags *pflag.FlagSet, heading string, names ...string) {
 	}
 }
 
-// newOptionsTopic returns the only page of the help that lists the global flags.
+// newOptionsTopic returns the help topic "options", which is the only page that lists the global flags.
 func newOptionsTopic(global *pflag.FlagSet) *cobra.Command {
 	return &cobra.Command{
 		Use:   "options",
@@ -80,7 +80,7 @@ func printSubcommands(w io.Writer, cmd *cobra.Command) {
 	}
 }
 
-// listedSubcommands returns the subcommands in the order of the help: by group, and those without a group last.
+// listedSubcommands returns the subcommands in the order of the help: by group, with ungrouped subcommands last.
 func listedSubcommands(cmd *cobra.Command) (listed []*cobra.Command) {
 	ungrouped := &cobra.Group{}
 	for _, group := range append(slices.Clone(cmd.Groups()), ungrouped) {
@@ -93,7 +93,7 @@ func listedSubcommands(cmd *cobra.Command) (listed []*cobra.Command) {
 	return listed
 }
 
-// printFlags lists the flags of cmd under their headings, except the global ones.
+// printFlags lists the non-global flags of cmd under their headings.
 func printFlags(w io.Writer, cmd *cobra.Command) {
 	const general = "Flags"
 	if help := cmd.Annotations[FlagHelp]; help != "" {
@@ -102,7 +102,7 @@ func printFlags(w io.Writer, cmd *cobra.Command) {
 	}
 	headings := []string{general}
 	groups := map[string]*pflag.FlagSet{general: {}}
-	cmd.InheritedFlags() // it adds the flags of the parents to cmd.Flags
+	cmd.InheritedFlags() // as a side effect, this adds the parents' flags to cmd.Flags
 	cmd.Flags().SortFlags = false
 	cmd.Flags().VisitAll(func(f *pflag.Flag) {
 		isGlobal := cmd.Root().PersistentFlags().Lookup(f.Name) == f
@@ -126,12 +126,12 @@ func printFlags(w io.Writer, cmd *cobra.Command) {
 	}
 }
 
-// maxSuggestions bounds the commands that an error suggests, because most groups have an ls.
+// maxSuggestions limits the commands that an error suggests, because a verb such as ls exists in most groups.
 const maxSuggestions = 3
 
 // unknownCommand returns the error for a name that is not a subcommand of cmd.
 func unknownCommand(cmd *cobra.Command, name string) error {
-	// A verb without its group, such as status, is more likely than a misspelling.
+	// The user has more likely omitted the group, as in "status" for "cluster status", than misspelled the name.
 	var suggestions []string
 	for _, group := range listedSubcommands(cmd) {
 		if verb, _, err := group.Find([]string{name}); err == nil && verb != group {
@@ -139,7 +139,7 @@ func unknownCommand(cmd *cobra.Command, name string) error {
 		}
 	}
 	if len(suggestions) == 0 {
-		// This is an edit distance. Two edits would turn rm into ls.
+		// Allow a smaller edit distance for short names, because two edits would turn rm into ls.
 		cmd.SuggestionsMinimumDistance = min(2, len(name)-1)
 		suggestions = cmd.SuggestionsFor(name)
 	}

@@ -1,7 +1,7 @@
-// Package command is what every family of commands is built on: the global flags and the [Env] that holds them,
-// the help, common flag types, and the [Confirmation] of destructive commands. [Assemble] builds a root, and [Main] runs it.
+// Package command provides what all families of commands share: the global flags and the [Env] that holds their values, the help,
+// common flag types, and the [Confirmation] of destructive commands. [Assemble] builds a root command, and [Main] runs it.
 //
-// A root runs one command, once, because its flags and its Env keep their values.
+// A root command can be run only once, because the flags and the Env keep their values afterwards.
 package command
 
 import (
@@ -16,17 +16,17 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 )
 
-// Family returns the top-level commands of one package. They keep env, and may read it only once they run.
+// Family returns the top-level commands of one package. The commands may keep env, but must not read env until they run.
 type Family func(env *Env) []*cobra.Command
 
-// Assemble gives root the global flags and the commands of the families, and returns it. Add any other subcommands
-// first.
+// Assemble adds the global flags and the families' commands to root, and returns root. Add any other subcommands before calling
+// Assemble.
 func Assemble(root *cobra.Command, families ...Family) *cobra.Command {
 	env := &Env{}
 	root.SilenceUsage = true
-	root.SilenceErrors = true // Main prints them
+	root.SilenceErrors = true // Main prints the errors
 	root.RunE = onlyHelp
-	root.Args = cobra.ArbitraryArgs // so that onlyHelp reports an unknown command, and not cobra
+	root.Args = cobra.ArbitraryArgs // so that onlyHelp, not cobra, reports an unknown command
 	root.SetUsageFunc(printUsage)
 	flags := root.PersistentFlags()
 	env.Server.Add(flags)
@@ -39,7 +39,7 @@ func Assemble(root *cobra.Command, families ...Family) *cobra.Command {
 	}
 	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
 		if args := cmd.Flags().Args(); cmd.HasSubCommands() && len(args) > 0 {
-			// The flag may be right for the command that was meant.
+			// The subcommand is unknown. Report that instead, because the flag may be valid for the intended subcommand.
 			return unknownCommand(cmd, args[0])
 		}
 		return exit.Usagef("%w; `%s --help` lists the flags", err, cmd.CommandPath())
@@ -60,7 +60,8 @@ func (env *Env) checkCommandLine(cmd *cobra.Command) error {
 			return exit.Usagef("%q is not valid UTF-8", arg)
 		}
 	}
-	// An empty value is usually an unset shell variable. Treating it as an absent flag would widen the command.
+	// An empty value usually comes from an unset shell variable. Treating the flag as absent could make the command affect more
+	// than the user intended.
 	for _, name := range []string{"api", "as", "cause", "context", "durable", "idle", "message-id", "overflow", "owner",
 		"password-file", "since", "subscription", "to", "token-file", "until", "url", "user"} {
 		if f := cmd.Flags().Lookup(name); f != nil && f.Changed && f.Value.String() == "" {
@@ -97,7 +98,7 @@ func explainArgErrors(cmd *cobra.Command) {
 	}
 }
 
-// flagValues returns the values of those named flags that cmd has.
+// flagValues returns the values of the named flags, skipping flags that cmd does not have.
 func flagValues(cmd *cobra.Command, names ...string) (values []string) {
 	for _, name := range names {
 		if f := cmd.Flags().Lookup(name); f != nil {
@@ -107,7 +108,7 @@ func flagValues(cmd *cobra.Command, names ...string) (values []string) {
 	return values
 }
 
-// Group makes cmd a command that only groups subcommands, and returns it.
+// Group makes cmd a command that only groups subcommands, and returns cmd.
 func Group(cmd *cobra.Command, subcommands ...*cobra.Command) *cobra.Command {
 	cmd.RunE = onlyHelp
 	cmd.AddCommand(subcommands...)
@@ -132,15 +133,16 @@ func Main(ctx context.Context, root *cobra.Command, args []string, stderr io.Wri
 	return exit.Report(stderr, err)
 }
 
-// takeHiddenGlobalFlags sets the global flags that precede the command's name although the command has a flag of the same name,
-// and returns the other arguments. Cobra ignores the position of a flag, so `posthouse --user admin connection ls`
-// would list the connections of admin instead of logging in as that user.
+// takeHiddenGlobalFlags handles global flags that the command shadows with a flag of the same name. If such a flag precedes the
+// command's name, the function sets the global flag and removes the flag from the returned arguments. This is needed because
+// cobra ignores the position of a flag: `posthouse --user admin connection ls` would list the connections of admin instead of
+// logging in as that user.
 func takeHiddenGlobalFlags(root *cobra.Command, args []string) (rest []string, err error) {
 	cmd, _, err := root.Find(args)
 	if err != nil {
-		return args, nil // Execute reports it
+		return args, nil // ExecuteContext reports the error
 	}
-	rest = make([]string, 0, len(args)) // cobra reads os.Args instead of nil
+	rest = make([]string, 0, len(args)) // not nil, or cobra would read os.Args
 	for words := strings.Count(cmd.CommandPath(), " "); words > 0 && len(args) > 0; {
 		name, value, hasValue := strings.Cut(args[0], "=")
 		global := root.PersistentFlags().Lookup(strings.TrimPrefix(name, "--"))

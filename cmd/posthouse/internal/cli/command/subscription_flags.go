@@ -50,8 +50,8 @@ const SelectorUsage = "only messages that match this JMS selector `EXPRESSION`, 
 // PositionUsage lists the forms of a position.
 const PositionUsage = "earliest, latest, a sequence number, a time (2030-01-31 08:00, or RFC 3339), or a duration ago (-2h)"
 
-// ParsePosition converts the value of a flag to a model.Start. It also accepts a local time, and a duration without a
-// sign.
+// ParsePosition converts the value of a flag to the text form of a model.Start. Beyond the syntax of model.ParseStart, it accepts
+// a local time, and a duration without the minus sign.
 func ParsePosition(flag, text string) (string, error) {
 	text = FromLocalTime(text)
 	if strings.HasPrefix(strings.TrimPrefix(text, "-"), "+") {
@@ -75,7 +75,8 @@ func FromLocalTime(text string) string {
 	return text
 }
 
-// WarnOfSelector is the PreRun of a command that reads with --selector. The node warns of the selectors that operators store.
+// WarnOfSelector prints any warning about --selector, and is the PreRun of commands that read messages with a selector. For a
+// selector that an operator stores, the node gives the warning instead.
 func WarnOfSelector(cmd *cobra.Command, _ []string) {
 	if warning := selector.Warning(cmd.Flag("selector").Value.String()); warning != "" {
 		cmd.PrintErrln("warning:", human.Escape(warning))

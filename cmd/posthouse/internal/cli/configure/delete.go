@@ -16,7 +16,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// deletableKinds are the objects that have no command of their own to remove them.
+// deletableKinds are the kinds of object that have no rm command of their own.
 var deletableKinds = []string{admin.KindBroker, admin.KindBrokerRule, admin.KindRouter}
 
 func newDelete(env *command.Env) *cobra.Command {
@@ -61,7 +61,7 @@ it again. KIND is one of:
 	return cmd
 }
 
-// printDeletion repeats the losses, because --yes skips the question that lists them.
+// printDeletion prints the deleted objects with their losses, because --yes skips the prompt that lists the losses.
 func printDeletion(w io.Writer, o outcome) {
 	for _, c := range o.Changes {
 		fmt.Fprintf(w, "%s %s\nthis %s\n", title(c), c.Action, human.Escape(c.Loss))

@@ -1,4 +1,4 @@
-// Package configure has the commands that keep a cluster's configuration in a manifest file, and those that show its policy.
+// Package configure implements the commands that manage a cluster's configuration with a manifest file, and the policy commands.
 package configure
 
 import (
@@ -22,7 +22,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Commands returns export, diff, apply, delete, schema and policy.
+// Commands returns the export, diff, apply, delete, schema and policy commands.
 func Commands(env *command.Env) []*cobra.Command {
 	diff := newDiff(env)
 	commands := env.UseAdminAPI(newExport(env), diff, newApply(env), newDelete(env), newPolicy(env))
@@ -90,7 +90,7 @@ func newSchema() *cobra.Command {
 	}
 }
 
-// errDiffers ends a diff that has found differences. It has no text, because the diff is the message.
+// errDiffers is returned by diff when there are differences. The text is empty, because the printed diff says enough.
 var errDiffers = errors.New("")
 
 // reserveExitCode makes cmd exit with 1 only for errDiffers, and with 2 for any other error, as diff(1) does.
@@ -188,7 +188,7 @@ revocation of a certificate.
 		}); !ok {
 			return err
 		}
-		// The confirmation covers only the changes of the preview.
+		// Send the preview's plan, because the user has confirmed only the previewed changes.
 		result, err := in.send(cmd.Context(), admin.ApplyRequest{Plan: previewed.Plan})
 		if err != nil {
 			return err
@@ -201,7 +201,7 @@ revocation of a certificate.
 	return cmd
 }
 
-// example is the manifest in the help. A test applies it.
+// example is the manifest in the help of apply. A test applies this manifest.
 const example = `  roles:
     - name: billing
       receive: ["orders/#"]
@@ -216,7 +216,7 @@ const example = `  roles:
       max-messages: 50000
 `
 
-// input is the manifest of a command.
+// input holds the manifest that diff or apply reads, and the related flags.
 type input struct {
 	env   *command.Env
 	path  string
@@ -259,8 +259,8 @@ func (in *input) preview(ctx context.Context) (result admin.ApplyResult, closed 
 	return result, closed, err
 }
 
-// send completes a request with the manifest, and sends it. If the file or the cluster has found problems, nothing
-// changes, and the error lists them all.
+// send adds the manifest to req, and sends req. If manifest.Read or the cluster finds problems, nothing is changed, and the error
+// lists the problems from both.
 func (in *input) send(ctx context.Context, req admin.ApplyRequest) (admin.ApplyResult, error) {
 	req.Manifest = in.file.Manifest
 	req.Prune = in.prune
@@ -270,15 +270,15 @@ func (in *input) send(ctx context.Context, req admin.ApplyRequest) (admin.ApplyR
 		return result, in.invalid(problems, in.env.Target.ExplainAPI(err))
 	}
 	if _, isRefusal := errors.AsType[*admin.Error](err); err != nil && !isRefusal && !req.DryRun {
-		// The error is not wrapped, because the root would replace its whole text.
+		// Do not wrap err, because connectFirst calls ExplainAPI again, which would replace the whole text.
 		return result, errors.New(in.env.Target.ExplainAPI(err).Error() +
 			"\nthe file may have been applied, in whole or in part; it is safe to apply it again")
 	}
 	return result, err
 }
 
-// invalid returns the error for a file with problems, and prints them if the output is JSON. unchecked is why the
-// cluster has not checked the file, or nil.
+// invalid returns the error for a manifest with problems, and also prints the problems if the output is JSON. unchecked is the
+// error that kept the cluster from validating the manifest, or nil.
 func (in *input) invalid(problems []manifest.Problem, unchecked error) error {
 	var text strings.Builder
 	fmt.Fprintf(&text, "the manifest has %s; nothing was changed", human.Plural(len(problems), "problem"))

@@ -21,7 +21,7 @@ type outcome struct {
 	Losses []string `json:"losses"`
 }
 
-// report prints a result with printText or as JSON, and its warnings.
+// report prints the result's warnings to standard error, and then the result with printText or as JSON.
 func report(env *command.Env, cmd *cobra.Command, result *admin.ApplyResult, printText func(io.Writer, outcome), moreLosses ...string) error {
 	warnings := slices.Concat(result.Warnings, result.Effect.Warnings)
 	for _, name := range result.Effect.UnknownUsers {
@@ -34,7 +34,7 @@ func report(env *command.Env, cmd *cobra.Command, result *admin.ApplyResult, pri
 	return output.Print(env.Out, outcome{result, append(losses, moreLosses...)}, printText)
 }
 
-// title names the object of a change.
+// title returns the kind and name of the changed object, with the owner if there is one.
 func title(c admin.Change) string {
 	if c.Owner != "" && c.Owner != auth.Anonymous {
 		return human.Escape(fmt.Sprintf("%s %s (owner %s)", c.Kind, c.Name, c.Owner))
@@ -83,7 +83,7 @@ func printEffect(w io.Writer, o outcome) {
 		printLimitsChanges(w, &o.Effect)
 		printPendingDeadLetters(w, &o.Effect)
 	}
-	// The losses also follow a change that was made, because --yes skips the question that lists them.
+	// Print the losses after a real change too, because --yes skips the prompt that lists them.
 	for _, text := range o.Losses {
 		fmt.Fprintf(w, "applying the file %s\n", human.Escape(text))
 	}

@@ -35,7 +35,7 @@ A field that a rule omits comes from "default", and then from the built-in defau
 	}, newPolicyList(env), newPolicyExplain(env), newPolicyUsers(env), newPolicyRetention(env))
 }
 
-// policyExample is the example in the help text. A test checks that it is valid.
+// policyExample is the example in the help text. A test checks that the example is valid.
 const policyExample = `  default:
     max-bytes: 20GiB             # the maximum for any subscription or queue
   policies:

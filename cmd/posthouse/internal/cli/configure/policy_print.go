@@ -11,7 +11,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// printLimitsChanges lists the subscriptions whose limits change, with the messages that they drop.
+// printLimitsChanges lists the subscriptions whose limits change, and how many messages each subscription drops.
 func printLimitsChanges(w io.Writer, change *admin.PolicyChange) {
 	all := change.Subscriptions
 	if len(all) == 0 {
@@ -47,7 +47,8 @@ func printLimitsChanges(w io.Writer, change *admin.PolicyChange) {
 	fmt.Fprintln(w, text)
 }
 
-// printPendingDeadLetters lists the messages that wait for a dead-letter address that the new policy changes.
+// printPendingDeadLetters lists the subscriptions with messages waiting to move to a dead-letter address that the new policy
+// changes.
 func printPendingDeadLetters(w io.Writer, change *admin.PolicyChange) {
 	if len(change.DeadLetters) == 0 {
 		return

@@ -1,4 +1,5 @@
-// Package contexts has the commands that edit and show the saved contexts. Package target owns their file.
+// Package contexts implements the commands that edit and show the saved contexts. Package target reads and writes the contexts
+// file.
 package contexts
 
 import (
@@ -24,7 +25,7 @@ func Commands(env *command.Env) []*cobra.Command {
 	return []*cobra.Command{newContext(env)}
 }
 
-// contextView is a context as it is printed, without its secrets.
+// contextView is the printed form of a context, which omits the secrets.
 type contextView struct {
 	Name    string `json:"name"`
 	Current bool   `json:"current"`
@@ -299,7 +300,7 @@ func newContextRemove(env *command.Env) *cobra.Command {
 			}
 			if ok, err := confirm.Proceed(func() (command.Preview, error) {
 				if s.Password == "" && s.Token == "" {
-					return env.PreviewLosses(), nil // it can be added again
+					return env.PreviewLosses(), nil // without a secret, the context can be added again
 				}
 				return env.PreviewLosses("removes the context " + name + " with its password or token"), nil
 			}); !ok {

@@ -1,5 +1,5 @@
-// Package exit defines the exit codes of posthouse, and turns the error of a command into a message and a code.
-// Commands return errors; they neither print them nor end the process.
+// Package exit defines the exit codes of posthouse, and turns a command's error into a message and an exit code. Commands only
+// return errors, and never print an error or end the process themselves.
 package exit
 
 import "fmt"
@@ -9,13 +9,13 @@ const (
 	Failed = 1  // the command failed
 	Usage  = 2  // the command line is invalid
 	Unsent = 3  // pub: some messages were not accepted
-	Fatal  = 4  // serve: the disk has failed or its data is damaged
+	Fatal  = 4  // serve and offline commands: the disk has failed or its data is damaged
 	Full   = 5  // cluster status: messages cannot be stored, but a node may be stopped
 	Newer  = 65 // serve: the data or the cluster needs a newer version; EX_DATAERR in sysexits.h
-	Config = 78 // serve: the configuration is invalid; EX_CONFIG in sysexits.h
+	Config = 78 // serve and offline commands: invalid configuration, or a removed node; EX_CONFIG in sysexits.h
 )
 
-// codedError is an error with an exit code. Report does not print it if its text is empty.
+// codedError is an error with an exit code. If the error's text is empty, Report prints nothing.
 type codedError struct {
 	code int
 	err  error

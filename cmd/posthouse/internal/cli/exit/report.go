@@ -27,7 +27,7 @@ func Report(stderr io.Writer, err error) int {
 	return code
 }
 
-// isUsage recognizes cobra's command-line errors by their text, because they have no type.
+// isUsage recognizes cobra's command-line errors by their text, because cobra has no error type for them.
 func isUsage(err error) bool {
 	for _, prefix := range []string{"unknown command", "accepts ", "requires ", "required flag", "invalid argument"} {
 		if strings.HasPrefix(err.Error(), prefix) {

@@ -23,7 +23,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/client"
 )
 
-// prefixCheckTimeout bounds the wait for the admin API, which a firewall may hide.
+// prefixCheckTimeout limits the wait for the admin API, which a firewall may block.
 const prefixCheckTimeout = 5 * time.Second
 
 type benchmark struct {
@@ -79,7 +79,8 @@ func (b *benchmark) configure() error {
 	if err != nil {
 		return err
 	}
-	// A list or a pattern would subscribe to the messages of others, and /queues/ would create a queue that stays.
+	// An address list or a pattern would subscribe to other applications' messages, and /queues/ would create a queue that
+	// outlives the benchmark.
 	isTopic := cfg.Prefix != "" && !strings.ContainsAny(cfg.Prefix, "*#,:") && !strings.HasPrefix(cfg.Prefix, "/")
 	if !isTopic {
 		return exit.Usagef("--prefix: %q must be a plain address, such as team-a/bench", cfg.Prefix)
@@ -142,7 +143,7 @@ func (b *benchmark) losses(cmd *cobra.Command) []string {
 		return []string{fmt.Sprintf("can flood a wildcard subscription, forwarding rule or history that matches %s/*, "+
 			"and push out its messages; another --prefix avoids that", b.cfg.Prefix)}
 	case !checked && cmd.Flags().Changed("prefix"):
-		// Unlike the default prefix, this one is probably among an application's addresses.
+		// Unlike the default prefix, a prefix that the user chose is probably among an application's addresses.
 		return []string{fmt.Sprintf("can push out the messages of any wildcard subscription, forwarding rule or history that matches %s/*; "+
 			"checking for those needs a reachable --api and the monitor role", b.cfg.Prefix)}
 	case !checked:
@@ -152,7 +153,8 @@ func (b *benchmark) losses(cmd *cobra.Command) []string {
 	return nil
 }
 
-// prefixIsMatched reports whether an unused topic under the prefix has receivers. checked is false if the admin API could not tell.
+// prefixIsMatched reports whether a random topic under the prefix has receivers, such as a wildcard subscription. checked is
+// false if the admin API gave no answer.
 func (b *benchmark) prefixIsMatched(ctx context.Context) (matched, checked bool) {
 	node := b.Server.AdminTargetFor(b.Target)
 	if node == nil {
@@ -169,7 +171,7 @@ func (b *benchmark) prefixIsMatched(ctx context.Context) (matched, checked bool)
 		return false, false
 	}
 	if paths.Distribution == "shared" {
-		// The policy makes queues here, so the run is refused before it sends anything.
+		// The policy makes addresses under the prefix queues, so the benchmark is refused before it sends anything.
 		return false, true
 	}
 	return paths.Store != nil || len(paths.To) > 0, true

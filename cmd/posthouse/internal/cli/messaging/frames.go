@@ -28,7 +28,7 @@ func (f *frameTracer) addFlags(set *pflag.FlagSet) {
 		"\"frames\" prints the connection's decoded frames to standard error, without payloads or passwords")
 }
 
-// start validates the flag and directs the trace to out.
+// start validates --trace, and directs the trace to out. output is the value of --output.
 func (f *frameTracer) start(out io.Writer, output string) error {
 	if f.mode != "" && f.mode != "frames" {
 		return exit.Usagef("--trace: unknown value %q; the only value is frames", f.mode)
@@ -38,13 +38,13 @@ func (f *frameTracer) start(out io.Writer, output string) error {
 	return nil
 }
 
-// tracedConn decodes the bytes that pass through it. It supports one reader and one writer goroutine.
+// tracedConn is a net.Conn that decodes the frames in both directions. It supports one reader and one writer goroutine.
 type tracedConn struct {
 	net.Conn
 	in, out transcript.Stream
 }
 
-// wrap returns nc, traced if the flag is set.
+// wrap returns nc, wrapped in a tracedConn if --trace is set.
 func (f *frameTracer) wrap(nc net.Conn) net.Conn {
 	if f.mode == "" {
 		return nc
@@ -59,7 +59,7 @@ func (w *tracedConn) Read(b []byte) (int, error) {
 }
 
 func (w *tracedConn) Write(b []byte) (int, error) {
-	w.out.Write(b) // first, so that a frame is printed before its response
+	w.out.Write(b) // trace before writing, so that a frame is printed before its response
 	return w.Conn.Write(b)
 }
 

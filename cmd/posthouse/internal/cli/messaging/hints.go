@@ -16,21 +16,23 @@ import (
 )
 
 const (
-	// hintConnectTime is how long the admin API has at least to accept a connection, counted from the start of the command.
+	// hintConnectTime is the minimum time that the admin API gets to accept a connection, counted from startHints.
 	hintConnectTime = 50 * time.Millisecond
-	// hintTimeout bounds the wait for an admin API that has accepted the connection.
+	// hintTimeout limits the wait for a hint once the admin API has accepted the connection.
 	hintTimeout = 500 * time.Millisecond
 )
 
-// hints asks the admin API about likely mistakes that AMQP does not report. pub and sub must work without that API. So
-// hints logs in while the command works, and any failure only means that there is no hint. A nil *hints has none either.
+// hints asks the admin API about likely mistakes that AMQP does not report, such as a misspelled address. Because pub and sub
+// must work without that API, hints logs in concurrently with the command's own work, and any failure only means that no hint is
+// shown. A nil *hints is valid, and gives no hints.
 type hints struct {
 	reached context.Context    // done once a connection is open, or the login has failed
-	giveUp  time.Time          // when to stop waiting for reached
+	giveUp  time.Time          // the deadline for waiting on reached
 	api     chan *admin.Client // yields the result of openAsMonitor, and is then closed
 }
 
-// startHints logs in to t in the background, for at most timeout. The result answers one question.
+// startHints logs in to t in the background, for at most timeout. The result can answer only one query, because the admin client
+// is received from hints.api only once.
 func startHints(ctx context.Context, t *target.Target, timeout time.Duration) *hints {
 	reached, markReached := context.WithCancel(ctx)
 	h := &hints{reached: reached, giveUp: time.Now().Add(hintConnectTime), api: make(chan *admin.Client, 1)}
@@ -47,7 +49,7 @@ func startHints(ctx context.Context, t *target.Target, timeout time.Duration) *h
 	return h
 }
 
-// openAsMonitor logs in to t. It returns nil if that fails, or if the user may not monitor.
+// openAsMonitor logs in to t. It returns nil if the login fails, or if the user lacks the role monitor or a higher role.
 func openAsMonitor(ctx context.Context, t *target.Target, timeout time.Duration) *admin.Client {
 	api := t.OpenAdmin(ctx, timeout)
 	// Check the roles first, so that an application's user leaves no refused requests in the audit log.
@@ -57,7 +59,8 @@ func openAsMonitor(ctx context.Context, t *target.Target, timeout time.Duration)
 	return api
 }
 
-// client waits for the login. It returns nil if the admin API is unreachable, slow or forbidden.
+// client waits for the login, and returns the admin client. It returns nil if the admin API is unreachable or slow, or refuses
+// the user.
 func (h *hints) client(ctx context.Context) *admin.Client {
 	if h == nil {
 		return nil
@@ -67,7 +70,7 @@ func (h *hints) client(ctx context.Context) *admin.Client {
 	case <-time.After(time.Until(h.giveUp)):
 	}
 	if h.reached.Err() == nil {
-		// AMQP has made several round trips meanwhile, so a firewall probably drops the packets.
+		// AMQP has completed several round trips in this time, so a firewall is probably dropping the packets to the admin API.
 		return nil
 	}
 	select {
@@ -78,12 +81,12 @@ func (h *hints) client(ctx context.Context) *admin.Client {
 	}
 }
 
-// noReceiver returns a warning line if what the container has published to address has reached no one, and otherwise "".
-// checked is false if the admin API could not tell.
+// noReceiver returns a warning line if the messages that containerID has published to address had no receiver, and otherwise "".
+// checked is false if the admin API gave no answer.
 func (h *hints) noReceiver(ctx context.Context, address, containerID string) (warning string, checked bool) {
 	address = strings.TrimPrefix(address, "topic://")
 	if amqp.CheckPlainAddress(address) != nil {
-		// The admin API does not know other brokers' spellings.
+		// The admin API does not understand the address syntax of other brokers.
 		return "", false
 	}
 	ctx, cancel := context.WithTimeout(ctx, hintTimeout)

@@ -1,4 +1,5 @@
-// Package messaging has pub, sub and bench, the commands that connect over AMQP. waypoint/client takes them through failovers.
+// Package messaging implements pub, sub and bench, the commands that connect over AMQP. Package waypoint/client handles their
+// failovers.
 package messaging
 
 import (
@@ -18,12 +19,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/client"
 )
 
-// Commands returns pub, sub and bench.
+// Commands returns the pub, sub and bench commands.
 func Commands(env *command.Env) []*cobra.Command {
 	return []*cobra.Command{newPub(env), newSub(env), newBench(env)}
 }
 
-// connector is what the commands have in common: it connects, and reports frames and failovers on standard error.
+// connector is embedded in each command of this package. It opens connections, and reports frames and failovers on standard
+// error.
 type connector struct {
 	*command.Env
 	frames frameTracer
@@ -31,7 +33,7 @@ type connector struct {
 	hints  *hints    // set by connect; may be nil
 }
 
-// connect connects to the selected nodes. name is the container-id and the producer name, or empty for a random one.
+// connect connects to the selected nodes. name is both the container-id and the producer name; if empty, a random name is used.
 func (c *connector) connect(cmd *cobra.Command, name string, wantsHints bool) (*client.Client, error) {
 	if err := c.prepare(cmd); err != nil {
 		return nil, err
@@ -53,7 +55,7 @@ func (c *connector) prepare(cmd *cobra.Command) error {
 	return c.SelectTarget(cmd, target.AMQP)
 }
 
-// dial opens a connection after prepare.
+// dial opens a connection. prepare must have been called.
 func (c *connector) dial(ctx context.Context, name string) (*client.Client, error) {
 	options := client.Options{Name: name, Timeout: c.Timeout, Logger: slog.New(noticeHandler{c.stderr}), WrapConn: c.frames.wrap}
 	return c.Target.Connect(ctx, options)

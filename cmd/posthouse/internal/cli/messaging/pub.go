@@ -44,7 +44,7 @@ type pub struct {
 
 	dedup    dedupTracker // used with --producer
 	imported []uint64     // with --import, the "sequence" of each line that has been read
-	expired  int          // with --import, how many of those lines have a message that had already expired
+	expired  int          // with --import, how many of the messages read had already expired
 }
 
 // messageFlags are the flags that set parts of a message.
@@ -193,7 +193,7 @@ func (p *pub) run(cmd *cobra.Command, args []string) error {
 	warning, checked := p.hints.noReceiver(cmd.Context(), args[0], containerID)
 	err = p.print(args[0], result, advice, checked || p.isImport())
 	if p.isImport() && result.Accepted > 0 {
-		// Also check an import that has stopped, because its continuation does not check the earlier messages.
+		// Also check an import that stopped early, because the run that continues the import does not check the earlier messages.
 		warnings, notStored := importedTo.checkStored(cmd.Context(), uint64(result.Accepted))
 		fmt.Fprint(p.stderr, warnings)
 		if lost := errors.Join(notStored, p.checkExpiry()); lost != nil {
@@ -222,7 +222,7 @@ func (p *pub) print(address string, r *pubResult, advice string, receiversChecke
 	}
 	caveat := ""
 	if r.Accepted > 0 && !receiversChecked {
-		// AMQP accepts a message to a misspelled address like any other.
+		// Add a caveat, because a message to a misspelled address is accepted like any other.
 		caveat = " (on a topic, only for current subscribers, if any)"
 	}
 	err := p.Out.Printf(r, "%s: %s accepted, %s refused, %s unknown%s%s%s\n", address, human.Count(r.Accepted), human.Count(r.Refused),
@@ -233,7 +233,7 @@ func (p *pub) print(address string, r *pubResult, advice string, receiversChecke
 	return err
 }
 
-// source returns a function that yields the messages and then io.EOF, and their number, or -1 if it is unknown.
+// source returns a function that yields each message and then io.EOF. It also returns the number of messages, or -1 if unknown.
 func (p *pub) source(args []string, stdin io.Reader) (func() (client.Message, error), int, error) {
 	template, err := p.template()
 	if err != nil {

@@ -2,8 +2,8 @@ package messaging
 
 // pub --import publishes the output of "subscription export", in order, and stops at the first failure.
 //
-// An import is not deduplicated. The messages keep their IDs, and different messages of a backlog can have the same ID. A node
-// that deduplicates would accept the second of them without storing it.
+// An import is not deduplicated, because the messages keep their IDs and different messages of a backlog can have the same ID.
+// With deduplication, the node would accept the second such message without storing it.
 
 import (
 	"bufio"
@@ -25,9 +25,10 @@ import (
 
 func (p *pub) isImport() bool { return p.importFile != "" }
 
-// importsFromPipe reports whether a second run may get another input, so that its lines have other numbers.
+// importsFromPipe reports whether the input is standard input or a pipe. A second run may then read different input, so line
+// numbers cannot be used to continue.
 func (p *pub) importsFromPipe() bool {
-	info, err := os.Stat(p.importFile) // opening the file reports an error
+	info, err := os.Stat(p.importFile) // run reports any error when it opens the file
 	return p.importFile == "-" || (err == nil && !info.Mode().IsRegular())
 }
 
@@ -41,7 +42,7 @@ func (p *pub) checkImportFlags(cmd *cobra.Command) error {
 			"to continue an import, use --from")
 	}
 	if p.importsFromPipe() && cmd.Flags().Changed("from") {
-		// A second export starts at another message if some have been consumed or have expired meanwhile.
+		// A second export starts at a different message if messages have been consumed or have expired in the meantime.
 		return exit.Usagef("--from cannot be used when the import reads a pipe, because it could skip messages that were never imported; " +
 			"continue the export with --at instead, or import a file")
 	}
@@ -90,14 +91,14 @@ func (p *pub) importSource(input io.Reader) (func() (client.Message, error), err
 func hasExpired(encoded []byte) bool {
 	var sections amqp.Sections
 	if _, err := sections.ScanHead(encoded); err != nil {
-		return false // the node rejects a malformed message, and says why
+		return false // the node rejects a malformed message, and gives the reason
 	}
 	expiry := sections.ExpiryTime()
 	return expiry != 0 && expiry <= time.Now().UnixMilli()
 }
 
-// checkExpiry returns an error if the import has read expired messages. The counters of the destination cannot show this loss
-// in time, because a backlog stores such a message first, and drops it a little later.
+// checkExpiry returns an error if the import has read expired messages. The destination's counters would show this loss too late,
+// because a backlog first stores an expired message, and drops it a little later.
 func (p *pub) checkExpiry() error {
 	if p.expired == 0 {
 		return nil

@@ -1,7 +1,14 @@
 package messaging
 
-// AMQP accepts a message even if no one receives it, if no selector matches it, or if a limit drops it. The user may delete the
-// originals after an import, so an import asks the admin API what has become of its messages.
+// A node accepts a message even if the message has no receiver, matches no selector, or is dropped by a limit. The user may
+// delete the originals after an import, so the import uses the admin API to verify that the messages were stored:
+//
+//  1. Before publishing, inspectDestination checks that the address has a receiver, and records the counters of each backlog.
+//  2. Afterwards, checkStored compares the counters with the number of accepted messages.
+//
+// For example, 100 messages are accepted on an address with two subscriptions, and no limit drops any. If either subscription has
+// stored 100, the import succeeded. If they stored 60 and 30, at least 10 messages are lost, and the import fails. If they stored
+// 60 and 40, the import only warns, because the two selectors may overlap.
 
 import (
 	"context"
@@ -20,13 +27,13 @@ import (
 type destination struct {
 	api     *admin.Client
 	address string
-	before  map[uint64]admin.Subscription // its queue and durable subscriptions before the import, by ID
+	before  map[uint64]admin.Subscription // the queue and durable subscriptions before the import, by ID
 }
 
-// inspectDestination describes address before an import. The publisher of containerID must be attached already.
+// inspectDestination records the state of address before an import. The publisher with containerID must already be attached.
 //
-// It returns an error unless something is known to store or receive the messages. It returns nil and no error if address is
-// certainly a queue, but the admin API cannot be used.
+// It returns an error unless address is known to have a backlog or a subscriber. As an exception, it returns nil, nil if address
+// has the form /queues/NAME and the admin API cannot be used.
 func (p *pub) inspectDestination(ctx context.Context, address, containerID string) (*destination, error) {
 	encodedName, isQueue := strings.CutPrefix(address, "/queues/")
 	if isQueue {
@@ -59,7 +66,7 @@ func (p *pub) inspectDestination(ctx context.Context, address, containerID strin
 	return d, nil
 }
 
-// hasReceiver reports whether the address has a queue, a subscription or a subscriber. An error says why that is unknown.
+// hasReceiver reports whether the address has a queue, a subscription or a subscriber. An error means that the answer is unknown.
 func (d *destination) hasReceiver(ctx context.Context, containerID string) (bool, error) {
 	if d.api == nil {
 		return false, errors.New("the admin API is unreachable or the user is not a monitor")
@@ -70,14 +77,15 @@ func (d *destination) hasReceiver(ctx context.Context, containerID string) (bool
 	case err != nil:
 		return false, err
 	case !found.Truncated && !slices.ContainsFunc(found.PublisherLinks, isOwn):
-		// The API belongs to another cluster, such as the source of the export, or does not know this spelling of the address.
+		// The API belongs to another cluster, such as the source of the export, or does not understand this syntax for the
+		// address.
 		return false, fmt.Errorf("the admin API at %s does not list this publisher under that name", d.api.URL)
 	case found.Subscriptions+found.Subscribers > 0:
 		return true, nil
 	case found.ClusterError != "":
 		return false, errors.New(found.ClusterError)
 	}
-	// A queue that the policy declares exists only from its first use on.
+	// A queue that the policy declares does not exist until its first use.
 	policy, err := d.api.Explain(ctx, admin.ExplainRequest{Address: d.address})
 	return err == nil && policy.QueueLimits != nil, nil
 }
@@ -91,7 +99,7 @@ func (d *destination) backlogs(ctx context.Context) (map[uint64]admin.Subscripti
 	if found.ClusterError != "" {
 		return nil, errors.New(found.ClusterError)
 	}
-	// The summaries come from a cache. So read each backlog again, and also look for a queue that is too new to be listed.
+	// The summaries come from a cache, so read each backlog again, and also look for a queue that is too new to be listed.
 	refs := []admin.SubscriptionRef{{Name: d.address, Owner: admin.QueueOwner}}
 	for _, summary := range found.Backlogs {
 		refs = append(refs, admin.SubscriptionRef{Name: summary.Name, Owner: summary.Owner, ID: summary.ID})
@@ -112,11 +120,11 @@ func (d *destination) backlogs(ctx context.Context) (map[uint64]admin.Subscripti
 	return backlogs, nil
 }
 
-// checkStored compares the backlogs with their state before the import. It returns an error if some of the accepted messages
-// are in no backlog, or if limits may have dropped them from all backlogs. It returns warnings, one per line, if only some
-// backlogs have dropped messages, or if the counters prove nothing. d may be nil.
+// checkStored compares the backlogs with their state before the import. It returns an error if some accepted messages are in no
+// backlog, or if a limit has dropped messages and no other backlog has stored the whole import. If a backlog has dropped messages
+// but another backlog has the whole import, or if the counters prove nothing, the result is warnings, one per line. d may be nil.
 //
-// The counters include the messages of other publishers, so those can hide messages that no selector has matched.
+// The counters include other publishers' messages, which can hide imported messages that no selector has matched.
 func (d *destination) checkStored(ctx context.Context, accepted uint64) (warnings string, err error) {
 	const unchecked = "warning: cannot check that every message was stored, because %v; check that before you delete the originals\n"
 	if d == nil {
@@ -129,7 +137,8 @@ func (d *destination) checkStored(ctx context.Context, accepted uint64) (warning
 	if len(d.before)+len(after) == 0 {
 		return fmt.Sprintf("warning: %q has no queue or durable subscription, so the messages were not stored\n", d.address), nil
 	}
-	var storedInAll, storedInOne uint64 // the sum and the maximum, over the backlogs that have dropped nothing
+	// The sum and the maximum of the newly stored messages, over the backlogs that have dropped nothing.
+	var storedInAll, storedInOne uint64
 	var drops []string
 	for id, backlog := range after {
 		before := d.before[id]
@@ -151,7 +160,7 @@ func (d *destination) checkStored(ctx context.Context, accepted uint64) (warning
 		return "", fmt.Errorf("the messages were accepted, but keep the originals: the backlogs on %q stored only %d of %d, "+
 			"probably because no selector matches the others; see `posthouse address show %s`", d.address, storedInAll, accepted, d.address)
 	case storedInOne < accepted:
-		// The selectors may divide the messages among the subscriptions, but they may also overlap and miss some.
+		// The selectors may divide the messages among the subscriptions, but may also overlap and miss some messages.
 		return fmt.Sprintf(unchecked, fmt.Sprintf("no single subscription has stored more than %d of the %d", storedInOne, accepted)), nil
 	}
 	for _, text := range drops {

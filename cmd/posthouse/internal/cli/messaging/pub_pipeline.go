@@ -21,10 +21,10 @@ type pubResult struct {
 	Seconds  float64 `json:"seconds"`
 	Error    string  `json:"error,omitempty"` // the error of the first message that was not accepted
 
-	acceptedPrefix int // the number of messages before that one
+	acceptedPrefix int // the number of messages before the first failure
 }
 
-// pipeline publishes messages without waiting for each, and counts their outcomes in order.
+// pipeline publishes up to window messages without waiting for their outcomes, and counts the outcomes in publishing order.
 type pipeline struct {
 	publisher *client.Publisher
 	window    int
@@ -32,7 +32,7 @@ type pipeline struct {
 	// stopsAtFailure makes the pipeline send no more messages once any message has failed.
 	stopsAtFailure bool
 
-	pending []*client.Receipt // not counted yet, oldest first
+	pending []*client.Receipt // receipts not counted yet, oldest first
 	result  pubResult
 	stopped bool // no more messages are sent, because of a failure
 }
@@ -40,8 +40,8 @@ type pipeline struct {
 // interruptGrace is how long pub waits for outstanding outcomes after an interrupt.
 const interruptGrace = 2 * time.Second
 
-// run publishes the messages of next until they end or ctx does, and waits for the outcomes. An error is that of next,
-// and the result then covers the messages before the error.
+// run publishes the messages from next until io.EOF or until ctx is canceled, and waits for the outcomes. If next fails, run
+// returns that error, with a result that covers the earlier messages.
 func (p *pipeline) run(ctx context.Context, next func() (client.Message, error)) (*pubResult, error) {
 	defer p.bar.Finish()
 	defer context.AfterFunc(ctx, func() { time.AfterFunc(interruptGrace, p.publisher.Abort) })()
@@ -63,7 +63,8 @@ func (p *pipeline) run(ctx context.Context, next func() (client.Message, error))
 }
 
 func (p *pipeline) publish(ctx context.Context, m client.Message) {
-	// PublishAsync would wait for room too, but would then send m even if the room came from messages that have timed out.
+	// Wait for room in the window here. PublishAsync would also wait, but would then send m even if the room had been freed by
+	// messages that timed out.
 	p.collect(p.window - 1)
 	if p.stopped {
 		p.result.Unsent++
@@ -94,7 +95,7 @@ func (p *pipeline) collect(limit int) {
 	}
 }
 
-// count counts the result of a message.
+// count adds one message's outcome to p.result, and stops the pipeline if the outcome requires that.
 func (p *pipeline) count(err error) {
 	p.bar.Add(1)
 	r := &p.result

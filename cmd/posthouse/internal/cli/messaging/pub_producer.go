@@ -14,8 +14,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/client"
 )
 
-// withMessageIDs wraps next to skip the messages before --from and to give each message an ID made of its number and a
-// hash of its content. A rerun thus repeats the IDs, while equal lines and changed content get distinct ones.
+// withMessageIDs wraps next to skip the messages before --from, and to give each message an ID made of its number and a hash of
+// its content. A rerun thus repeats the same IDs, but two equal lines get different IDs, and so does a line that has changed.
 func (p *pub) withMessageIDs(next func() (client.Message, error)) (func() (client.Message, error), error) {
 	switch {
 	case p.producer == "":
@@ -45,7 +45,7 @@ func (p *pub) withMessageIDs(next func() (client.Message, error)) (func() (clien
 	}, nil
 }
 
-// dedupTracker tracks whether a producer's first message is still in the deduplication window, which makes it safe to
+// dedupTracker tracks whether a producer's first message is still in the deduplication window. While that holds, it is safe to
 // rerun the command from the start.
 type dedupTracker struct {
 	window   client.DedupWindow
@@ -55,8 +55,8 @@ type dedupTracker struct {
 	warned   bool
 }
 
-// count counts a message, and warns once when the first messages leave the window. It warns early because a killed
-// command cannot.
+// count counts a message, and warns once when the first messages leave the window. The warning is printed immediately, because
+// the command may be killed before it can print the final advice.
 func (p *dedupTracker) count() {
 	if p.messages++; p.messages == 1 {
 		p.start = time.Now()

@@ -142,7 +142,7 @@ as ls, put -- before the address.`,
 	return cmd
 }
 
-// refuseSubcommand catches `sub ls` and the like, where sub is meant as short for subscription.
+// refuseSubcommand rejects command lines such as `sub ls`, where the user meant sub as an abbreviation of subscription.
 func refuseSubcommand(cmd *cobra.Command, args []string) error {
 	if len(args) == 0 || cmd.ArgsLenAtDash() == 0 {
 		return nil
@@ -181,11 +181,11 @@ func (s *sub) run(cmd *cobra.Command, address string) error {
 	return err
 }
 
-// countHint is for those who know --max-messages from Kafka's console consumer.
+// countHint is for users who know --max-messages from Kafka's console consumer, where the flag means --count.
 const countHint = "to read only N messages, use --count N"
 
-// subscribe attaches the consumer, and asks first if that lowers a limit. The node compares the limits as part of the
-// attach, because the user may have no access to the admin API.
+// subscribe attaches the consumer, and asks for confirmation if the attach would lower a limit. The user may have no access to
+// the admin API, so the node compares the limits: it refuses the first attach, and subscribe retries once the user has confirmed.
 func (s *sub) subscribe(ctx context.Context, c *client.Client, address string) (*client.Consumer, error) {
 	subscription := client.Subscription{
 		Address: address, Durable: s.durable, Shared: s.shared, Selector: s.selector,
@@ -208,7 +208,7 @@ func (s *sub) subscribe(ctx context.Context, c *client.Client, address string) (
 	return c.Subscribe(ctx, subscription)
 }
 
-// startPosition converts a result of command.ParsePosition, or "" for none.
+// startPosition converts a result of command.ParsePosition to a client.Position. "" gives the zero Position.
 func startPosition(text string) client.Position {
 	switch start, _ := model.ParseStart(text); {
 	case text == "latest":
@@ -225,7 +225,7 @@ func startPosition(text string) client.Position {
 	return client.Position{}
 }
 
-// printAll prints and acknowledges messages until an interrupt, --count or --idle. It returns their number.
+// printAll prints and acknowledges messages until an interrupt, --count or --idle. It returns the number of messages.
 func (s *sub) printAll(ctx context.Context, consumer *client.Consumer, out io.Writer) (int, error) {
 	for received := 0; ; received++ {
 		d, err := s.receive(ctx, consumer)
@@ -238,11 +238,11 @@ func (s *sub) printAll(ctx context.Context, consumer *client.Consumer, out io.Wr
 		if err := s.printMessage(viewOf(d, s.stderr), out, s.stderr); err != nil {
 			return received, err
 		}
-		_ = d.Ack() // it fails only if the link has ended, which the client reports
+		_ = d.Ack() // Ack fails only if the link has ended, which the client reports
 	}
 }
 
-// viewOf returns the view of a delivery, and warns if a part of it cannot be decoded.
+// viewOf returns the printable form of a delivery, and warns if part of the message cannot be decoded.
 func viewOf(d *client.Delivery, stderr io.Writer) output.MessageView {
 	view := output.NewMessageView(d.Raw)
 	if d.DecodeError != nil {
@@ -252,14 +252,14 @@ func viewOf(d *client.Delivery, stderr io.Writer) output.MessageView {
 		view = output.NewMessageView(described)
 		view.Encoded = d.Encoded // after the acknowledgement, the output may be the only copy
 	}
-	view.Gap = d.Gap                 // unlike the annotation, it allows for failovers
-	view.Redelivered = d.Redelivered // the header of a direct message is the publisher's
+	view.Gap = d.Gap                 // unlike the annotation, d.Gap accounts for failovers
+	view.Redelivered = d.Redelivered // a direct message's header is set by the publisher, not the node
 	return view
 }
 
 var errIdle = errors.New("--idle has passed")
 
-// receive returns the next delivery. It returns errIdle if there was none while one link was attached for all of --idle.
+// receive returns the next delivery. It returns errIdle if the link stayed attached for all of --idle without a delivery.
 func (s *sub) receive(ctx context.Context, consumer *client.Consumer) (*client.Delivery, error) {
 	if s.idle <= 0 {
 		return consumer.Receive(ctx)
@@ -279,7 +279,7 @@ func (s *sub) receive(ctx context.Context, consumer *client.Consumer) (*client.D
 		case attached.IsZero() && time.Since(lastAttached) >= s.Timeout:
 			return nil, fmt.Errorf("not attached for %v (--timeout), so messages may be waiting; see `posthouse cluster status`", s.Timeout)
 		case attached.IsZero():
-			// Silence during an outage says nothing about the backlog.
+			// An outage does not count as idle time, because messages may be waiting in the backlog.
 		case min(time.Since(start), time.Since(attached)) >= s.idle:
 			return nil, errIdle
 		default:
@@ -305,8 +305,8 @@ func (s *sub) printMessage(view output.MessageView, out, stderr io.Writer) error
 	return err
 }
 
-// printGap reports the messages lost before a delivery. The loss at partitioned nodes is an upper bound, and may still
-// be unknown.
+// printGap reports the messages lost before a delivery. The number lost at partitioned nodes is an upper bound, and may not be
+// known yet.
 func printGap(w io.Writer, g *client.Gap) {
 	partitioned := g.Causes[client.CausePartitioned]
 	if known := g.Messages - min(g.Messages, partitioned); known > 0 {
@@ -334,7 +334,7 @@ func printGap(w io.Writer, g *client.Gap) {
 	}
 }
 
-// printGapRanges prints a line for each run of adjacent ranges with the same cause. A steady overflow is thus one line.
+// printGapRanges prints the ranges, merging adjacent ranges with the same cause, so that a steady overflow takes one line.
 func printGapRanges(w io.Writer, ranges []client.GapRange) {
 	var runs []client.GapRange
 	for _, r := range ranges {

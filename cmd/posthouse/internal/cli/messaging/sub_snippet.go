@@ -18,7 +18,7 @@ import (
 //go:embed snippets
 var snippets embed.FS
 
-// languages are the values of --print. Each has a template in snippets.
+// languages are the values of --print. Each language has a template in snippets.
 var languages = []string{"go", "jms", "python", "rhea"}
 
 // snippet is the data for the templates of sub --print.

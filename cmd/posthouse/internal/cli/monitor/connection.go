@@ -77,7 +77,7 @@ func (l *listing) connections(ctx context.Context) (page[ratedConnection], error
 	})
 }
 
-// key identifies a connection across listings. A node that has restarted reuses IDs.
+// key identifies a connection across listings. The key includes the start time, because a restarted node reuses IDs.
 func (c ratedConnection) key() string { return fmt.Sprint(c.ID, "@", c.Since.UnixNano()) }
 
 func (c ratedConnection) withRates(before ratedConnection, seconds float64) ratedConnection {

@@ -13,7 +13,7 @@ type fittedTable []column
 type column struct {
 	name     string
 	right    bool // right-aligned
-	minWidth int  // the column may be truncated to this width; 0 means never
+	minWidth int  // the narrowest width after truncation; 0 means never truncate
 }
 
 func (t fittedTable) lines(width int, rows [][]string) []string {
@@ -52,8 +52,9 @@ func (t fittedTable) lines(width int, rows [][]string) []string {
 	return out
 }
 
-// abbreviate is truncate, unless s would then look like another value of its column. It then keeps the place where those
-// values begin to differ, and the end.
+// abbreviate shortens s to width, like truncate. If another value in the column would then look the same, abbreviate instead
+// keeps the end of s and the part where the values begin to differ. At width 12, "subscription-orders-eu" next to
+// "subscription-orders-us" becomes "subsc…ers-eu".
 func abbreviate(s string, width int, column []string) string {
 	short, runes := truncate(s, width), []rune(s)
 	if short == s {

@@ -30,14 +30,14 @@ func (l *listing) addFlags(f *pflag.FlagSet) {
 	f.DurationVar(&l.rate, "rate", time.Second, "interval over which to measure rates; 0 omits them")
 }
 
-// page is a part or all of a listing.
+// page holds one page of a listing, or all pages joined.
 type page[Row any] struct {
 	rows    []Row
 	next    string              // the token of the next page
 	missing []admin.Unreachable // the nodes whose rows are missing
 }
 
-// listAll calls getPage for each page, up to --limit rows. It returns the rows, and the nodes that they lack.
+// listAll calls getPage for each page, up to --limit rows. It returns the rows, and the nodes whose rows are missing.
 func listAll[Row any](l *listing, getPage func(admin.ListConnectionsRequest) (page[Row], error)) (all page[Row], err error) {
 	if err := cmp.Or(command.AtLeast("limit", l.limit, 0), command.AtLeast("rate", l.rate, 0)); err != nil {
 		return all, err
@@ -57,8 +57,8 @@ func listAll[Row any](l *listing, getPage func(admin.ListConnectionsRequest) (pa
 	}
 }
 
-// listWithRates calls list twice, --rate apart, and returns the rows of the first listing. A row whose key is in both is
-// replaced by the result of withRates. There is no second listing if --rate is 0 or ctx is canceled.
+// listWithRates calls list twice, --rate apart, and returns the rows of the first listing. A row whose key is in both listings is
+// replaced by the result of withRates. The second call is skipped if --rate is 0 or ctx is canceled.
 func listWithRates[Row any, Key comparable](ctx context.Context, l *listing, list func(context.Context) (page[Row], error),
 	key func(Row) Key, withRates func(now, before Row, seconds float64) Row) (page[Row], error) {
 	began := time.Now()
@@ -88,7 +88,7 @@ func rate(before, after uint64, seconds float64) float64 {
 	return float64(after-before) / seconds
 }
 
-// missingNodes returns an error that names the nodes that a listing lacks, or nil.
+// missingNodes returns an error that names the nodes missing from a listing, or nil if there are none.
 func missingNodes(missing []admin.Unreachable) error {
 	if len(missing) == 0 {
 		return nil

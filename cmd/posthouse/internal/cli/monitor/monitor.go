@@ -1,5 +1,5 @@
-// Package monitor has the commands that show what the routers are doing: their connections, links, paths and traffic.
-// Nodes report counters, so these commands compute each rate from two samples.
+// Package monitor implements the commands that show the routers' connections, links, paths and traffic. Nodes report only
+// counters, so these commands compute each rate from two samples.
 package monitor
 
 import (
@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/command"
 )
 
-// Commands returns address, connection, link, network and top.
+// Commands returns the address, connection, link, network and top commands.
 func Commands(env *command.Env) []*cobra.Command {
 	return env.UseAdminAPI(newAddress(env), newConnection(env), newLink(env), newNetwork(env), newTop(env))
 }

@@ -64,12 +64,12 @@ The exit code is 1 if part of the report is unavailable.`,
 	return cmd
 }
 
-// top holds the latest data of each part of the view. The parts are polled independently, so that one that hangs for
-// lack of a leader does not hide the cause.
+// top holds the latest data for each part of the screen. The parts are polled independently, so that a request that hangs because
+// a group has no leader does not block the cluster part, which shows the cause.
 type top struct {
 	*command.Env
 	interval     time.Duration
-	showsTraffic bool // instead of the cluster, the subscriptions and the links
+	showsTraffic bool // show traffic instead of the cluster, subscriptions and links
 	changed      chan struct{}
 
 	mu            sync.Mutex
@@ -78,8 +78,8 @@ type top struct {
 	links         []ratedLink
 	linksAt       time.Time
 	counters      admin.NetworkTraffic // the latest sample
-	traffic       *networkRates        // between the last two samples
-	errors        map[string]string    // by part: why it is missing or stale
+	traffic       *networkRates        // the rates between the last two samples
+	errors        map[string]string    // why a part is missing or stale, by part name
 }
 
 func (t *top) parts() map[string]func(context.Context) error {
@@ -123,7 +123,7 @@ func (t *top) pollSubscriptions(ctx context.Context) error {
 	return nil
 }
 
-// compareRisk orders subscriptions by their time to a limit, and then by how much of a limit they use.
+// compareRisk orders subscriptions by the time until a limit is reached, soonest first, and then by how full the backlog is.
 func compareRisk(a, b *admin.Subscription) int {
 	switch x, y := output.IsAtRisk(a), output.IsAtRisk(b); {
 	case x && y:
@@ -232,7 +232,8 @@ func (t *top) watch(ctx context.Context, s output.Screen) error {
 	}
 }
 
-// pollLoop refreshes a part until ctx is canceled. It backs off when requests are slow, to spare the cluster.
+// pollLoop refreshes a part until ctx is canceled. To limit the load on the cluster, the pause between polls is at least four
+// times the last request's duration: after a request that took 1 s, the pause is 4 s instead of the default 2 s.
 func (t *top) pollLoop(ctx context.Context, part string, poll func(context.Context) error) {
 	for ctx.Err() == nil {
 		began := time.Now()

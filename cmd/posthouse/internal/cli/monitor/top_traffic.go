@@ -60,8 +60,8 @@ func (t *top) pollTraffic(ctx context.Context) error {
 	return missingNodes(counters.Unreachable)
 }
 
-// newRates computes the rates between two samples. It uses each node's own timestamps, so a late response does not
-// distort them.
+// newRates computes the rates between two samples. It uses each node's own timestamps, so that a late response does not distort
+// the rates.
 func newRates(before, now *admin.NetworkTraffic, at time.Time) *networkRates {
 	r := &networkRates{Time: at.UTC(), ID: now.ID, Node: now.Node, Nodes: []nodeRates{}, Between: []betweenRates{},
 		Addresses: []addressRates{}, Unreachable: now.Unreachable}
@@ -93,7 +93,7 @@ func newRates(before, now *admin.NetworkTraffic, at time.Time) *networkRates {
 	return r
 }
 
-// previousSample returns x's entry in the previous sample, or nil if it has none or has restarted since.
+// previousSample returns the entry of x's node in the previous sample, or nil if the node has no entry or has restarted since.
 func previousSample(before *admin.NetworkTraffic, x *admin.NodeTraffic) *admin.NodeTraffic {
 	i := slices.IndexFunc(before.Nodes, func(o admin.NodeTraffic) bool { return o.Node == x.Node && o.Started.Equal(x.Started) })
 	if i < 0 {

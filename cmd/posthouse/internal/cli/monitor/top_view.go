@@ -35,7 +35,7 @@ func (t *top) lines(width, height int, now time.Time) []string {
 	return out
 }
 
-// overviewLines renders the cluster, the subscriptions and the links. The caller holds mu.
+// overviewLines renders the cluster, the subscriptions and the links. The caller holds t.mu.
 func (t *top) overviewLines(width, height int, now time.Time) (out []string) {
 	if t.cluster != nil {
 		c := t.cluster
@@ -54,10 +54,10 @@ func (t *top) overviewLines(width, height int, now time.Time) (out []string) {
 	return append(append(out, ""), linkLines(width, t.links[:min(len(t.links), left-subs)])...)
 }
 
-// maxConditions leaves room for the tables.
+// maxConditions limits the conditions that top shows, to leave room for the tables.
 const maxConditions = 3
 
-// conditionLines wraps the first conditions, because the remedy is at the end of each.
+// conditionLines renders up to maxConditions conditions. Long lines are wrapped, not truncated, because the remedy comes last.
 func conditionLines(width int, conditions []admin.Condition) (out []string) {
 	for i, c := range conditions {
 		if i == maxConditions {
@@ -71,7 +71,7 @@ func conditionLines(width int, conditions []admin.Condition) (out []string) {
 // unbreakable matches a word. The name of a shard, such as "shard 2", counts as one word.
 var unbreakable = regexp.MustCompile(`(?:shard \d|\S)+`)
 
-// wrapWords breaks text into lines of at most width characters, and indents all but the first. A longer word stays whole.
+// wrapWords breaks text into lines of at most width characters, and indents all lines but the first. Words are never split.
 func wrapWords(text string, width int) (lines []string) {
 	for _, word := range unbreakable.FindAllString(text, -1) {
 		last := len(lines) - 1
@@ -129,8 +129,8 @@ func nodeLines(width int, nodes []admin.Member, links []ratedLink) []string {
 	return t.lines(width, rows)
 }
 
-// groupLines describes the leaders, the replicas that are down, and the largest lag. Groups that have something in common
-// share a sentence, because there are many groups.
+// groupLines describes the leaders, the replicas that are down, and the largest lag. Because there are many groups, groups with
+// the same leader or the same number of replicas down share a sentence.
 func groupLines(width int, groups []admin.Group) (out []string) {
 	var leaderless []string
 	byLeader, byReplicasDown := map[string][]string{}, map[int][]string{}

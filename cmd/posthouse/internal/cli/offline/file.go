@@ -12,8 +12,9 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/exit"
 )
 
-// WriteFile creates a file with mode 0600 that appears at path only once write has succeeded and it is synced.
-// If path is a symbolic link, it replaces the link's target, which must exist.
+// WriteFile atomically creates a file with mode 0600: the file appears at path only after write has succeeded and the data is
+// synced. An existing file is an error unless replace is set. If path is a symbolic link, WriteFile replaces the link's target,
+// which must exist.
 func WriteFile(path string, replace bool, write func(io.Writer) error) error {
 	check := func() error {
 		switch info, err := os.Stat(path); {
@@ -51,10 +52,10 @@ func WriteFile(path string, replace bool, write func(io.Writer) error) error {
 	if err := errors.Join(err, f.Close()); err != nil {
 		return err
 	}
-	if err := check(); err != nil { // another command may have created it meanwhile
+	if err := check(); err != nil { // another command may have created the file meanwhile
 		return err
 	}
-	if err := os.Rename(f.Name(), path); err != nil || runtime.GOOS == "windows" { // which cannot sync a directory
+	if err := os.Rename(f.Name(), path); err != nil || runtime.GOOS == "windows" { // Windows cannot sync a directory
 		return err
 	}
 	dir, err := os.Open(filepath.Dir(path))

@@ -1,6 +1,6 @@
 // Package offline supports the commands that work on a stopped node's data directory or on a backup file.
 //
-// It is separate from package command because it imports the whole node, which most families do not need.
+// The package is separate from package command because it imports the whole node, which most families of commands do not need.
 package offline
 
 import (
@@ -16,14 +16,14 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/node"
 )
 
-// Node is the node whose data directory a command works on, instead of connecting to it.
+// Node describes a stopped node whose data directory a command accesses directly.
 type Node struct {
 	Config *config.Config
 	Log    *slog.Logger        // prints errors to standard error
 	Fatal  func(string, error) // ends the process after a disk failure
 }
 
-// UseNodeConfig gives cmd the configuration flags of serve, and makes run its action.
+// UseNodeConfig adds the configuration flags of serve to cmd, and sets cmd.RunE to load the configuration and call run.
 func UseNodeConfig(cmd *cobra.Command, run func(cmd *cobra.Command, args []string, n Node) error) {
 	config.AddFlags(cmd.Flags())
 	for _, s := range config.Settings() {

@@ -10,7 +10,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli/output"
 )
 
-// ProgressLineInterval is the time between two lines of progress that is not shown on a terminal.
+// ProgressLineInterval is the time between two progress lines when the output is not a terminal.
 const ProgressLineInterval = 5 * time.Second
 
 // Progress shows how many bytes are done: as a bar on a terminal, and otherwise as occasional lines.
@@ -22,7 +22,7 @@ type Progress struct {
 	printed     time.Time
 }
 
-// NewProgress starts a display. total may be an estimate.
+// NewProgress starts a progress display. total is in bytes, and may be an estimate.
 func NewProgress(w io.Writer, label string, total int64) *Progress {
 	p := &Progress{w: w, label: label, total: max(total, 1), printed: time.Now()}
 	if output.Terminal(w) != nil {
@@ -48,7 +48,7 @@ func (p *Progress) Add(n int) {
 	}
 }
 
-// Set records that done bytes are done in all.
+// Set sets the total number of bytes done so far.
 func (p *Progress) Set(done int64) { p.Add(int(done - p.done)) }
 
 // Finish removes the bar.

@@ -9,7 +9,7 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 )
 
-// WarnIgnoredLimits names each requested limit that a subscription does not have.
+// WarnIgnoredLimits prints a warning for each requested limit that differs from the limit that the subscription got.
 func WarnIgnoredLimits(w io.Writer, requested, got model.Limits) {
 	warn := func(name, value, wanted, remedy string) {
 		fmt.Fprintf(w, "warning: %s is %s instead of %s, because the subscription already existed or the policy caps it; %s\n",
@@ -30,7 +30,8 @@ func WarnIgnoredLimits(w io.Writer, requested, got model.Limits) {
 	}
 }
 
-// LimitLines returns a line with the main limits, and a line for each other limit that is set. With all it omits none.
+// LimitLines returns a line with the main limits, and a line for each other limit that is set. If all is true, the limits that
+// are not set are included too.
 func LimitLines(l model.Limits, expiresOnlyIfEmpty, all bool) []string {
 	var main, others []string
 	for _, limit := range human.Limits(l) {
@@ -50,5 +51,5 @@ func LimitLines(l model.Limits, expiresOnlyIfEmpty, all bool) []string {
 // LimitsText lists the main limits of a subscription, and the others that are set.
 func LimitsText(l model.Limits) string { return strings.Join(LimitLines(l, false, false), ", ") }
 
-// QueueLimitsText is LimitsText for a queue. It points out that a queue with a backlog never expires.
+// QueueLimitsText is like LimitsText for a queue, and points out that a queue with a backlog never expires.
 func QueueLimitsText(l model.Limits) string { return strings.Join(LimitLines(l, true, false), ", ") }

@@ -1,6 +1,6 @@
 package output
 
-// A publisher chooses a message's content, so no message may make decoding panic or printing fail.
+// Message content is untrusted input from publishers, so no message may cause a panic in decoding or an error in printing.
 
 import (
 	"encoding/base64"
@@ -17,8 +17,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/client"
 )
 
-// DecodeMessage is [client.Decode], except that a body that go-amqp cannot represent is replaced by a description
-// such as peek prints.
+// DecodeMessage is like [client.Decode], but replaces a body that go-amqp cannot represent with a description like the one that
+// peek prints.
 func DecodeMessage(encoded []byte) (*goamqp.Message, error) {
 	m, err := client.Decode(encoded)
 	if hasBody := m.Data != nil || m.Value != nil || m.Sequence != nil; err != nil && !hasBody {
@@ -28,11 +28,11 @@ func DecodeMessage(encoded []byte) (*goamqp.Message, error) {
 	return m, err
 }
 
-// MessageView is a message as it is printed: one line of sub --output json.
+// MessageView is the printed form of a message, and the format of each line of sub --output json.
 type MessageView struct {
-	Address       string         `json:"address,omitempty"`  // where it was published; only for a pattern
-	Site          string         `json:"site,omitempty"`     // the login of the site that has forwarded it
-	Sequence      uint64         `json:"sequence,omitempty"` // only for a stored message, like Time
+	Address       string         `json:"address,omitempty"`  // the address published to; only with a pattern
+	Site          string         `json:"site,omitempty"`     // the login of the forwarding site
+	Sequence      uint64         `json:"sequence,omitempty"` // set only for a stored message, as is Time
 	Time          time.Time      `json:"time,omitzero"`
 	Body          string         `json:"body"`
 	BodyEncoding  string         `json:"bodyEncoding,omitempty"` // "base64" if the body is not UTF-8
@@ -45,7 +45,7 @@ type MessageView struct {
 	Encoded       []byte         `json:"encoded,omitempty"` // the whole AMQP message; sub sets it only if it cannot decode a part
 }
 
-// NewMessageView returns the view of m, with which it shares Properties.
+// NewMessageView returns the view of m. The view's Properties is m.ApplicationProperties itself, not a copy.
 func NewMessageView(m *goamqp.Message) MessageView {
 	view := MessageView{Body: BodyText(m), Properties: m.ApplicationProperties, Gap: client.GapOf(m)}
 	if m.Properties != nil {
@@ -79,7 +79,7 @@ func (view MessageView) ForJSON() MessageView {
 	return view
 }
 
-// jsonValue returns v, or its text if JSON cannot represent it: NaN, a year above 9999, or a map with other keys than strings.
+// jsonValue returns v, or v as text if JSON cannot represent the value: NaN, a year above 9999, or a map with non-string keys.
 func jsonValue(v any) any {
 	if _, err := json.Marshal(v); err != nil {
 		return fmt.Sprint(v)

@@ -1,7 +1,8 @@
-// Package output prints the results of commands as text, tables or JSON. It also has prompts, progress and full-screen views.
+// Package output prints the results of commands as text, tables or JSON. It also provides prompts, progress bars and full-screen
+// views.
 //
-// Most results contain text that a client chose. So [Print], [Table] and the JSON functions escape the characters that
-// control a terminal. A command that writes to a stream directly must escape such text itself.
+// Most results contain text that a client chose, so [Print], [Table] and the JSON functions escape terminal control characters. A
+// command that writes directly to a stream must escape such text itself.
 package output
 
 import (
@@ -20,8 +21,8 @@ type Printer struct {
 	Stdout io.Writer
 }
 
-// Print prints v as JSON or with printText, as --output selects. printText need not check for write errors.
-// Control characters in its output are escaped, because most results contain text that a client chose.
+// Print prints v as JSON or with printText, as --output selects. printText need not check for write errors. Control characters in
+// the output are escaped, because most results contain text that a client chose.
 func Print[T any](p Printer, v T, printText func(io.Writer, T)) error {
 	if p.Format == "json" {
 		return JSON(p.Stdout, v)

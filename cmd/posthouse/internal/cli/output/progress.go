@@ -9,7 +9,7 @@ import (
 	"github.com/schollz/progressbar/v3"
 )
 
-// Progress returns a progress bar. It is silent unless w is a terminal and total is large or unknown (-1).
+// Progress returns a progress bar. The bar is shown only if w is a terminal, and total is at least 1000 or unknown (-1).
 func Progress(w io.Writer, total int, label string) *progressbar.ProgressBar {
 	if (total < 1000 && total >= 0) || Terminal(w) == nil {
 		return progressbar.DefaultSilent(int64(total))
@@ -19,7 +19,8 @@ func Progress(w io.Writer, total int, label string) *progressbar.ProgressBar {
 		progressbar.OptionClearOnFinish())
 }
 
-// PrintLines prints lines on a terminal without wrapping them, so that each takes one row and EraseLines can remove it.
+// PrintLines prints lines on a terminal with wrapping turned off, so that each line takes one row and EraseLines can count the
+// rows.
 func PrintLines(w io.Writer, lines []string) {
 	fmt.Fprint(w, wrapOff+strings.Join(lines, "\n")+"\n"+wrapOn)
 }

@@ -11,8 +11,8 @@ import (
 	"golang.org/x/term"
 )
 
-// An interrupt ends every wait for input, and a function that changes the terminal's mode restores it before it
-// returns.
+// In this package, an interrupt ends every wait for input, and a function that changes the terminal's mode restores the mode
+// before returning.
 
 // Terminal control sequences: ECMA-48 and common private modes.
 const (
@@ -26,7 +26,7 @@ const (
 	wrapOn      = "\x1b[?7h"
 )
 
-// Terminal returns stream as a file if it is a terminal, and otherwise nil.
+// Terminal returns stream as an *os.File if stream is a terminal, and otherwise nil.
 func Terminal(stream any) *os.File {
 	if f, ok := stream.(*os.File); ok && term.IsTerminal(int(f.Fd())) {
 		return f
@@ -37,8 +37,8 @@ func Terminal(stream any) *os.File {
 // Screen is a full-screen view on a terminal.
 type Screen struct{ out *os.File }
 
-// WithScreen takes over the command's output, which must be a terminal, calls show, and restores the terminal. The
-// context of show is canceled when the user presses q or Ctrl-C.
+// WithScreen switches the command's output, which must be a terminal, to a full-screen view, calls show, and restores the
+// terminal. The context passed to show is canceled when the user presses q or Ctrl-C.
 func WithScreen(cmd *cobra.Command, show func(context.Context, Screen) error) error {
 	ctx, quit := context.WithCancel(cmd.Context())
 	defer quit()
@@ -69,7 +69,7 @@ func readKeys(in io.Reader, quit func()) {
 	}
 }
 
-// Size returns the columns and rows of the terminal, or the standard size if it reports none.
+// Size returns the terminal's columns and rows, or StandardWidth and StandardHeight if the size is unknown.
 func (s Screen) Size() (width, height int) {
 	width, height, err := term.GetSize(int(s.out.Fd()))
 	if err != nil || width <= 0 || height <= 0 {

@@ -8,8 +8,8 @@ import (
 	"github.com/spf13/cobra"
 )
 
-// interruptible is a reader that returns ctx's error once ctx is canceled. A blocked read from a terminal or pipe
-// cannot be canceled, so its goroutine remains until the process exits.
+// interruptible is a reader that returns ctx's error once ctx is canceled. A blocked read from a terminal or pipe cannot be
+// canceled, so the goroutine that reads remains until the process exits.
 type interruptible struct {
 	ctx context.Context
 	r   io.Reader
@@ -25,7 +25,7 @@ func (i interruptible) Read(b []byte) (int, error) {
 	if err := i.ctx.Err(); err != nil {
 		return 0, err
 	}
-	buf := make([]byte, len(b)) // an interrupted read may still write to it
+	buf := make([]byte, len(b)) // not b, because an interrupted read may still write to its buffer
 	var n int
 	done := make(chan error, 1)
 	go func() {

@@ -11,7 +11,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// AttachmentText returns the node of a subscription's subscriber, or the number of consumers that share it.
+// AttachmentText returns the number of consumers of a queue or shared subscription, and otherwise the subscriber's node.
 func AttachmentText(s *admin.Subscription) string {
 	if s.Queue || s.Shared {
 		return human.Plural(s.Consumers, "consumer")
@@ -19,13 +19,13 @@ func AttachmentText(s *admin.Subscription) string {
 	return s.AttachedNode
 }
 
-// IsIdle reports whether a blocked reason only says that there is nothing to deliver.
-// unmatched counts the messages that the selector has rejected; one that has rejected them all is probably wrong.
+// IsIdle reports whether a blocked reason only means that there is nothing to deliver. unmatched is the number of messages that
+// the selector has rejected. A selector that has rejected every message is probably wrong, so that case is not idle.
 func IsIdle(reason string, unmatched uint64) bool {
 	return reason == "empty" || (reason == "no-messages-yet" && unmatched == 0)
 }
 
-// ReasonsText joins the names of the reasons that hold up messages.
+// ReasonsText joins the names of the reasons that block delivery, leaving out the idle reasons (see IsIdle).
 func ReasonsText(list []admin.BlockedReason) string {
 	var names []string
 	for _, r := range list {
@@ -36,8 +36,8 @@ func ReasonsText(list []admin.BlockedReason) string {
 	return strings.Join(names, ",")
 }
 
-// StatusText returns the most important fact about a subscription, for the column STATUS: that it is being changed, the main
-// reason why it is blocked, or else how many consumers it has. `subscription why` gives all the reasons.
+// StatusText returns the STATUS column of a subscription. In order of priority, that is a state other than active, the main
+// reason why the subscription is blocked, or the number of consumers. `subscription why` gives all the reasons.
 func StatusText(s *admin.Subscription) string {
 	reason, _, _ := strings.Cut(ReasonsText(s.BlockedReasons), ",")
 	switch {
@@ -54,7 +54,7 @@ func StatusText(s *admin.Subscription) string {
 // UsedText formats how close a backlog is to its nearest limit, as a percentage.
 func UsedText(s *admin.Subscription) string { return strconv.Itoa(int(s.Used()*100)) + "%" }
 
-// IsAtRisk reports whether s is at a limit, or will reach one at the current rates.
+// IsAtRisk reports whether s is at a limit, or will reach a limit at the current rates.
 func IsAtRisk(s *admin.Subscription) bool { return s.Forecast != nil && s.Forecast.Limit != "" }
 
 // TimeToLimit returns the time until s reaches a limit. s must be at risk.

@@ -20,7 +20,7 @@ func NewTable(out io.Writer, heading ...any) *Table {
 	return t
 }
 
-// Row adds a row. It formats each cell as fmt.Sprint does and escapes it, and prints an empty cell as "-".
+// Row adds a row. Each cell is formatted with fmt.Sprint and escaped, and an empty cell is printed as "-".
 func (t *Table) Row(cells ...any) {
 	texts := make([]string, len(cells))
 	for i, c := range cells {

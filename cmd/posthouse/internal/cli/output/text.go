@@ -15,7 +15,7 @@ var Now = time.Now
 // Ago formats the time since t. A time in the future, from a node whose clock is ahead, gives 0s.
 func Ago(t time.Time) string { return human.Age(max(Now().Sub(t), 0).Truncate(time.Second)) }
 
-// Size formats a number of bytes. A negative number is an absent cap, and gives "any".
+// Size formats a number of bytes. A negative number means that there is no cap, and gives "any".
 func Size(n int64) string {
 	if n < 0 {
 		return "any"

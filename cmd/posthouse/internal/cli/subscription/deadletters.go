@@ -34,9 +34,9 @@ you can omit ADDRESS if there is only one dead-letter queue.`,
 	}, newDeadLettersList(env), newDeadLettersShow(env), newDeadLettersRequeue(env), newDeadLettersPurge(env))
 }
 
-// deadLetterAddress returns the dead-letter queue that args select, or the only one. If the queue has not been created
-// yet, it says so, or prints emptyResult as JSON, and returns no address. With anyQueue it also accepts a queue that the
-// policy no longer names.
+// deadLetterAddress returns the dead-letter queue that args name, or the only dead-letter queue if args is empty. If the queue
+// has not been created yet, the function prints a note (or emptyResult as JSON) and returns "". If anyQueue is set, args may also
+// name a queue that the policy no longer uses for dead letters.
 func deadLetterAddress(env *command.Env, cmd *cobra.Command, args []string, anyQueue bool,
 	emptyResult func(address string) any) (address string, err error) {
 	all, err := env.Admin.DeadLetterQueues(cmd.Context())
@@ -200,7 +200,8 @@ all of them.`,
 			Subscription: filters.subscription, Selector: filters.selector, MessageID: filters.messageID,
 		}
 		if filters.count > 0 {
-			// The count becomes a last position, so that a request that is repeated after a failover moves no further messages.
+			// Convert --count to a last sequence number, so that a request that is retried after a failover moves no extra
+			// messages.
 			found, err := filters.read(cmd, request.SubscriptionRef)
 			if err != nil {
 				return err
@@ -231,7 +232,7 @@ all of them.`,
 	return cmd
 }
 
-// requeue requeues page by page, with a progress bar, and returns the totals.
+// requeue sends request once per page of dead letters, shows a progress bar, and returns the totals.
 func requeue(env *command.Env, cmd *cobra.Command, s *admin.Subscription, request admin.RequeueRequest) (*admin.RequeueResult, error) {
 	all := &admin.RequeueResult{}
 	if s.LastSeq == 0 {
@@ -254,7 +255,7 @@ func requeue(env *command.Env, cmd *cobra.Command, s *admin.Subscription, reques
 	}
 }
 
-// requeueFilter describes the flags that select dead letters, with a leading space, or returns "" if there are none.
+// requeueFilter describes the flags that select dead letters, with a leading space. It returns "" if no such flag is set.
 func requeueFilter(filters *search, seq uint64) (text string) {
 	if filters.subscription != "" {
 		text = fmt.Sprintf(" of subscription %q", filters.subscription)
@@ -278,7 +279,7 @@ func errNoMatch(address, filter string) error {
 	return fmt.Errorf("%s has no dead letter%s; `posthouse dlq show` lists them", human.Escape(address), filter)
 }
 
-// printRequeuePreview prints the result of --dry-run. It returns an error where printRequeued would.
+// printRequeuePreview prints the result of --dry-run. It returns an error in the same cases as printRequeued.
 func printRequeuePreview(env *command.Env, address, filter string, p loss.Requeue) error {
 	if filter != "" && p.Selected == 0 {
 		return errNoMatch(address, filter)
@@ -288,7 +289,7 @@ func printRequeuePreview(env *command.Env, address, filter string, p loss.Requeu
 		Selected uint64   `json:"selected"`
 		Losses   []string `json:"losses"`
 	}{DryRun: true, Selected: p.Selected, Losses: append([]string{}, p.Problems...)}
-	// Those in flight to a consumer stay, too.
+	// Say "up to", because dead letters that are in flight to a consumer also stay in the queue.
 	moves := "requeues up to " + human.Plural(p.Selected, "dead letter")
 	var failed error
 	if p.Fails {
@@ -297,7 +298,7 @@ func printRequeuePreview(env *command.Env, address, filter string, p loss.Requeu
 	return cmp.Or(env.PreviewOf(result, append([]string{moves}, p.Problems...)...).Print(), failed)
 }
 
-// printRequeued prints the result. It returns an error if a dead letter could not be moved, or if a filter matched none.
+// printRequeued prints the result. It returns an error if a dead letter could not be moved, or if a filter matched nothing.
 func printRequeued(env *command.Env, address, filter string, all *admin.RequeueResult) error {
 	var failed error
 	if len(all.Failed) > 0 {

@@ -14,7 +14,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// addDropFilter declares the flags that select drops. The node checks their values.
+// addDropFilter declares the flags that select dropped messages. The node validates the values.
 func addDropFilter(cmd *cobra.Command, filter *admin.DropFilter) {
 	flags := cmd.Flags()
 	flags.Var((*timeFlag)(&filter.Since), "since", "only drops from this time on: 2030-01-31 08:00, RFC 3339, or a duration ago (2h)")
@@ -23,7 +23,7 @@ func addDropFilter(cmd *cobra.Command, filter *admin.DropFilter) {
 	command.GroupFlags(flags, "Filters for drops", "since", "until", "cause")
 }
 
-// timeFlag is a pflag.Value for a time of admin.DropFilter. It also accepts a local time.
+// timeFlag is a pflag.Value for the Since and Until fields of admin.DropFilter. It also accepts a local time.
 type timeFlag string
 
 func (f *timeFlag) Type() string   { return "TIME" }
@@ -102,7 +102,8 @@ func printDrops(w io.Writer, d admin.Drops, req admin.DropsRequest) {
 	}
 }
 
-// dropInfoText continues the heading of a message.
+// dropInfoText returns the suffix of a message's heading that says when the message was dropped, or which message it is a copy
+// of.
 func dropInfoText(info admin.DropInfo) (text string) {
 	if info.Dropped != nil {
 		text = fmt.Sprintf("  dropped %s (%s)", timeText(info.Dropped), info.Cause)

@@ -51,7 +51,8 @@ exported messages again.`,
 
 // export prints a backlog, and returns the number of messages.
 func export(ctx context.Context, env *command.Env, req admin.ExportRequest, out, stderr io.Writer) (exported int, err error) {
-	// The export ends at the present head. Otherwise it would never end while messages are published, as by its own import.
+	// Stop at the current last sequence number. Otherwise the export would never end while messages are being published, for
+	// example by an import of this export's own output.
 	s, err := env.Admin.Subscription(ctx, req.SubscriptionRef)
 	if err != nil {
 		return 0, err
@@ -70,7 +71,7 @@ func export(ctx context.Context, env *command.Env, req admin.ExportRequest, out,
 				return exported, nil
 			}
 			if part.Offset == 0 {
-				encoded = nil // also drops the start of a message that has left the backlog since the last page
+				encoded = nil // This also discards the first parts of a message that has left the backlog since the previous page.
 			}
 			if encoded, err = base64.StdEncoding.AppendDecode(encoded, []byte(part.Data)); err != nil {
 				return exported, fmt.Errorf("message %d: %w", part.Seq, err)
@@ -101,6 +102,6 @@ func printExported(last admin.MessagePart, encoded []byte, out, stderr io.Writer
 	view.Sequence = last.Seq
 	view.Time = last.Stored
 	view.Encoded = encoded
-	view.Redelivered = false // the header is the publisher's, and says nothing about deliveries
+	view.Redelivered = false // the publisher set the header, so it says nothing about deliveries
 	return output.JSONLine(out, exportedMessage{view.ForJSON(), last.DropInfo})
 }

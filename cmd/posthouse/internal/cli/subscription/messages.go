@@ -15,7 +15,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// parseSeq parses the position of a message.
+// parseSeq parses a message's sequence number.
 func parseSeq(arg string) (uint64, error) {
 	seq, err := model.ParseCount(arg)
 	if err != nil || seq == 0 {
@@ -24,7 +24,7 @@ func parseSeq(arg string) (uint64, error) {
 	return seq, nil
 }
 
-// addSeqFlag declares a flag for the sequence number of a message. It refuses 0, which would select everything.
+// addSeqFlag declares a flag for a message's sequence number. The flag refuses 0, which would select every message.
 func addSeqFlag(cmd *cobra.Command, name, usage string, seq *uint64) {
 	cmd.Flags().Func(name, usage, func(text string) (err error) {
 		*seq, err = parseSeq(text)
@@ -109,11 +109,11 @@ func addPurgeFlags(env *command.Env, cmd *cobra.Command) func(admin.Subscription
 	return func(ref admin.SubscriptionRef) error { return purge(env, cmd, ref, *keep, confirm) }
 }
 
-// purge drops the backlog that a subscription has now. Messages that arrive while the user decides remain.
+// purge drops the messages that are in the backlog when the command starts. Messages that arrive during the prompt are kept.
 func purge(env *command.Env, cmd *cobra.Command, ref admin.SubscriptionRef, keep bool, confirm *command.Confirmation) error {
 	s, err := env.Admin.Subscription(cmd.Context(), ref)
 	if errors.Is(err, admin.ErrForbidden) {
-		// This refusal names the role for reading, which is not enough. That of a dry run names the role for purging.
+		// This error names the role needed for reading, which is not enough to purge. A dry run's error names the right role.
 		_, refusal := env.Admin.Purge(cmd.Context(), admin.PurgeRequest{SubscriptionRef: ref, DryRun: true})
 		return cmp.Or(refusal, err)
 	}
@@ -142,7 +142,8 @@ func purge(env *command.Env, cmd *cobra.Command, ref admin.SubscriptionRef, keep
 	return env.Out.Printf(done, "dropped %s of %s%s\n", human.Plural(done.Messages, "message"), done.Name, erasedText("erased", done))
 }
 
-// erasedText continues the description of a purge with the earlier drops that it erases, if any.
+// erasedText returns a suffix for the description of a purge, which counts the previously dropped messages that are erased, if
+// any.
 func erasedText(verb string, r admin.DropResult) string {
 	if r.Erased == 0 {
 		return ""

@@ -44,10 +44,10 @@ To see a whole message, use "posthouse subscription message".`,
 	return cmd
 }
 
-// peek lists messages of a backlog. In text, each has a heading and its content.
+// peek lists the messages of a backlog. In text output, each message has a heading line followed by its content.
 type peek struct {
 	search
-	noun    string // names the messages
+	noun    string // "messages" or "dead letters"
 	heading func(admin.Message) string
 }
 
@@ -86,7 +86,7 @@ func (p *peek) run(cmd *cobra.Command, ref admin.SubscriptionRef) error {
 	})
 }
 
-// truncationMark follows the start of a long value in admin.Message.Text.
+// truncationMark marks where a long value has been cut off in admin.Message.Text.
 const truncationMark = "...("
 
 func messageHeading(m admin.Message) string {

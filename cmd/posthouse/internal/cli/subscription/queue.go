@@ -33,10 +33,10 @@ func newQueue(env *command.Env) *cobra.Command {
 	}, append(verbs, newQueueCreate(env), newQueueList(env), newQueueRemove(env))...)
 }
 
-// queueWords turns the help of a subscription's command into that of a queue's.
+// queueWords rewrites the help of a subscription command for the equivalent queue command.
 var queueWords = strings.NewReplacer(
 	"subscription or queue", "queue",
-	"other subscription", "other subscription", // a queue's address can have durable subscriptions too
+	"other subscription", "other subscription", // unchanged, because a queue's address can also have subscriptions
 	"subscription", "queue",
 	"subscriber", "consumer",
 	"NAME", "ADDRESS",
@@ -135,7 +135,7 @@ of an existing durable subscription matches the address.`,
 		request := admin.DeleteSubscriptionRequest{SubscriptionRef: queueRef(args[0]), Now: true, DryRun: true}
 		if ok, err := confirm.Proceed(func() (command.Preview, error) {
 			s, err := env.Admin.DeleteSubscription(cmd.Context(), request)
-			request.ID = s.ID // the confirmation is for this queue, even if another takes its address
+			request.ID = s.ID // the user confirms this queue, not a later queue at the same address
 			return command.Preview{
 				Losses:  []string{"removes " + describe(&s)},
 				Print:   func() error { return env.Out.Printf(s, "would remove %s\n", describe(&s)) },
@@ -153,7 +153,7 @@ of an existing durable subscription matches the address.`,
 		if s.DurablePattern != "" {
 			return env.Out.Printf(s, "removed %s\nits address is a topic again\n", describe(&s))
 		}
-		if policy, err := env.Admin.Policy(cmd.Context()); err == nil { // the queue is removed all the same
+		if policy, err := env.Admin.Policy(cmd.Context()); err == nil { // on error, still report the removal
 			if policy.Prepare(); policy.For(model.QueueAddress(s.Name)).IsQueue() {
 				return env.Out.Printf(s, "removed %s\nthe policy creates it again, empty\n", describe(&s))
 			}

@@ -44,7 +44,7 @@ restored.`,
 			p := command.Preview{Print: func() error { return env.Out.Printf(s, "would remove %s\n", what) }}
 			if now || s.RestorableUntil == nil {
 				p.Losses = []string{"permanently removes " + what}
-				request.ID = s.ID // the confirmation is for this subscription, even if another takes its name
+				request.ID = s.ID // the user confirms this subscription, not a later one with the same name
 				p.Drops = s.Messages
 				p.Recount = recountDeletion(cmd.Context(), env, request)
 			}
@@ -70,7 +70,7 @@ restored.`,
 	return cmd
 }
 
-// recountDeletion returns the command.Preview.Recount of a dry run.
+// recountDeletion returns a function for command.Preview.Recount that repeats the dry run of a deletion.
 func recountDeletion(ctx context.Context, env *command.Env, dryRun admin.DeleteSubscriptionRequest) func() (uint64, error) {
 	return func() (uint64, error) {
 		s, err := env.Admin.DeleteSubscription(ctx, dryRun)
@@ -78,7 +78,7 @@ func recountDeletion(ctx context.Context, env *command.Env, dryRun admin.DeleteS
 	}
 }
 
-// backlogText describes the size of a backlog. One whose shard does not respond must not look empty.
+// backlogText describes the size of a backlog. If the shard does not respond, the size is shown as unknown, not as empty.
 func backlogText(s *admin.Subscription) string {
 	if s.Error != "" {
 		return "an unknown number of messages (" + s.Error + ")"

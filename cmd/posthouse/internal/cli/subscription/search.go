@@ -18,9 +18,9 @@ type search struct {
 	selector  string
 	messageID string
 
-	subscription string // only for dead letters: where they come from
+	subscription string // only for dead letters: the originating subscription
 
-	dropped bool // only for peek, like filter
+	dropped bool // dropped and filter are used only by peek
 	filter  admin.DropFilter
 }
 
@@ -42,7 +42,7 @@ func (s *search) addDeadLetterFlags(cmd *cobra.Command, defaultCount int) {
 	command.GroupFlags(cmd.Flags(), "Filters", "subscription")
 }
 
-// check refuses the values that would select everything, because they usually come from an unset shell variable.
+// check refuses flag values that would select every message, because such values usually come from an unset shell variable.
 func (s *search) check(cmd *cobra.Command) error {
 	if cmd.Flags().Changed("selector") && s.selector == "" {
 		return exit.Usagef("--selector: the value is empty; give one, or omit the flag")
@@ -57,9 +57,9 @@ func (s *search) isFiltered() bool {
 	return s.selector != "" || s.messageID != "" || s.subscription != ""
 }
 
-// read joins pages until it has count messages, or the backlog ends.
+// read fetches pages until it has s.count messages, or the backlog ends.
 func (s *search) read(cmd *cobra.Command, ref admin.SubscriptionRef) (admin.Messages, error) {
-	total := 0 // only a search takes long enough for a progress bar
+	total := 0 // no progress bar, unless a filter makes the read slow
 	if s.isFiltered() {
 		total = -1
 	}

@@ -49,7 +49,7 @@ backlog over its retention limits.`,
 				Losses: []string{effect},
 				Print:  func() error { return output.Print(env.Out, r, printSeek) },
 				Drops:  r.Skipped.Messages,
-				Recount: func() (uint64, error) { // "latest" and a relative time move on while the user decides
+				Recount: func() (uint64, error) { // "latest" and relative times advance during the prompt
 					now, err := env.Admin.Seek(cmd.Context(), request)
 					return now.Skipped.Messages, err
 				},

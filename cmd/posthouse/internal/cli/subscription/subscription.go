@@ -1,5 +1,5 @@
-// Package subscription has the commands for durable subscriptions, queues and dead letters. They are one family because
-// the admin API treats a queue, including one of dead letters, as a subscription whose owner is admin.QueueOwner.
+// Package subscription implements the commands for durable subscriptions, queues and dead letters. These commands form one family
+// because the admin API treats every queue, including a dead-letter queue, as a subscription owned by admin.QueueOwner.
 package subscription
 
 import (
@@ -25,7 +25,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Commands returns subscription, queue, dlq and find.
+// Commands returns the subscription, queue, dlq and find commands.
 func Commands(env *command.Env) []*cobra.Command {
 	return env.UseAdminAPI(newSubscription(env), newQueue(env), newDeadLetters(env), newFind(env))
 }
@@ -47,7 +47,8 @@ func newSubscription(env *command.Env) *cobra.Command {
 	return command.Group(s, append([]*cobra.Command{newSubscriptionList(env, sel), newSubscriptionCreate(env, sel)}, existing...)...)
 }
 
-// sharedVerbs returns the commands that subscription and queue have in common. Their help is written for a subscription.
+// sharedVerbs returns the subcommands that subscription and queue have in common. The help is written for a subscription, and
+// newQueue rewrites it with queueWords.
 func sharedVerbs(env *command.Env, sel *selection) []*cobra.Command {
 	return []*cobra.Command{
 		newShow(env, sel), newWhy(env, sel), newSet(env, sel), newPause(env, sel), newResume(env, sel),
@@ -97,7 +98,8 @@ STATUS shows the main reason why the subscription is blocked. If it is not block
 				return err
 			}
 			all = slices.DeleteFunc(all, func(s admin.Subscription) bool { return sel.owner != "" && s.Owner != sel.owner })
-			defer warnOfMissingShards(cmd.ErrOrStderr(), slices.Clone(all)) // a filter may drop exactly those
+			// Clone, because --risk and --idle may remove exactly the rows whose shard is missing.
+			defer warnOfMissingShards(cmd.ErrOrStderr(), slices.Clone(all))
 			switch {
 			case deleted:
 				return output.Print(env.Out, all, printDeleted)
@@ -115,7 +117,8 @@ STATUS shows the main reason why the subscription is blocked. If it is not block
 	return cmd
 }
 
-// printSubscriptions, like the other lists of this package, has only as many columns as fit a width of 100.
+// printSubscriptions prints the table of subscription ls. Like the other tables of this package, it has only the columns that fit
+// in 100 characters.
 func printSubscriptions(w io.Writer, all []admin.Subscription) {
 	t := output.NewTable(w, "NAME", "OWNER", "ADDRESS", "BACKLOG", "SIZE", "USED", "DROPPED", "STATUS")
 	for _, s := range all {
@@ -125,7 +128,8 @@ func printSubscriptions(w io.Writer, all []admin.Subscription) {
 	t.Flush()
 }
 
-// addressText returns the cell for ADDRESS. A queue is named by its address, and repeating a long name would widen the table.
+// addressText returns the cell for ADDRESS. A queue's address is its name, which is not repeated because that would widen the
+// table.
 func addressText(s *admin.Subscription) string {
 	if s.Queue {
 		return "(queue)"
@@ -250,7 +254,7 @@ lowers a limit or drops messages. --dry-run shows the effect and changes nothing
 		setsLimits := limits != (model.Limits{}) || reset
 		switch {
 		case edits && setsLimits:
-			// They are two requests, so a failure could leave half of the command done.
+			// The two changes need separate requests, so a failure could leave the command half done.
 			return exit.Usagef("change the limits with one command, and the addresses, selector or sharing with another")
 		case edits:
 			return runEdit(cmd, env, confirm, edit.request(cmd, sel.ref(args[0])))
@@ -277,10 +281,11 @@ lowers a limit or drops messages. --dry-run shows the effect and changes nothing
 	return cmd
 }
 
-// setLimits changes limits, and prints those that have changed.
+// setLimits changes a subscription's limits, and prints the limits that have changed.
 func setLimits(ctx context.Context, env *command.Env, change admin.SetLimitsRequest) error {
 	before, err := env.Admin.Subscription(ctx, change.SubscriptionRef)
-	// A user who may not read the limits may not change them either, and that refusal names the role that is needed.
+	// Ignore ErrForbidden here. A user who may not read the limits is also refused by SetLimits, whose error names the right
+	// role.
 	if err != nil && !errors.Is(err, admin.ErrForbidden) {
 		return err
 	}
@@ -293,7 +298,7 @@ func setLimits(ctx context.Context, env *command.Env, change admin.SetLimitsRequ
 	})
 }
 
-// continued is the label of a row that continues the previous one. A table would print an empty label as a dash.
+// continued is the label of a row that continues the previous row. The label is not empty, because Table prints "" as a dash.
 const continued = " "
 
 func printSubscription(w io.Writer, s admin.Subscription) { printDetails(w, s, false) }
@@ -324,7 +329,7 @@ func printDetails(w io.Writer, s admin.Subscription, allLimits bool) {
 	case s.Bound:
 		t.Row("  type", "queue, bound to exchanges")
 	case s.AutoCreated && s.Creator == "":
-		// An operator has created it, or the caller may not see which user has.
+		// An operator created the queue, or the caller is not allowed to see the creator.
 		t.Row("  type", "queue, not declared in the policy")
 	case s.AutoCreated:
 		t.Row("  type", "queue, auto-created by a client")
@@ -370,7 +375,7 @@ func stateText(s *admin.Subscription) string {
 	return state
 }
 
-// addBacklogRows adds the backlog, its limits, and the reasons why it does not move.
+// addBacklogRows adds the backlog's size and limits, and the reasons why delivery is blocked.
 func addBacklogRows(t *output.Table, s *admin.Subscription, allLimits bool) {
 	t.Row("  backlog", fmt.Sprintf("%s, %s", human.Plural(s.Messages, "message"), config.FormatSize(int64(s.Bytes))))
 	label := "  limits"
@@ -393,7 +398,7 @@ func addBacklogRows(t *output.Table, s *admin.Subscription, allLimits bool) {
 	}
 }
 
-// addCounterRows adds what has become of the messages so far, and the forecast.
+// addCounterRows adds the counters of enqueued and dropped messages, and the forecast.
 func addCounterRows(t *output.Table, s *admin.Subscription) {
 	t.Row("  enqueued", enqueuedText(s))
 	if s.Seeks > 0 {
@@ -471,7 +476,7 @@ func subscriptionRef(name, owner string) admin.SubscriptionRef {
 	return admin.SubscriptionRef{Name: name, Owner: owner}
 }
 
-// enqueuedText shows where the messages of a subscription have gone.
+// enqueuedText breaks the enqueued messages down into acknowledged, dropped, superseded and backlog.
 func enqueuedText(s *admin.Subscription) string {
 	text := fmt.Sprintf("%s = acknowledged %s + dropped %s", human.Count(s.Enqueued), human.Count(s.Acknowledged), human.Count(s.Dropped))
 	if s.Superseded > 0 {

@@ -7,8 +7,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// ifKnown returns a table's cell for one of a subscription's statistics. A backlog whose shard does not respond must
-// not look empty.
+// ifKnown returns cell, which shows one of the subscription's statistics, or "?" if the shard did not respond. An unknown backlog
+// must not look empty.
 func ifKnown(s *admin.Subscription, cell any) any {
 	if s.Error != "" {
 		return "?"
@@ -16,7 +16,7 @@ func ifKnown(s *admin.Subscription, cell any) any {
 	return cell
 }
 
-// warnOfMissingShards names each shard that has left a list without statistics.
+// warnOfMissingShards prints one warning for each shard that did not supply the statistics of a listed subscription.
 func warnOfMissingShards(w io.Writer, all []admin.Subscription) {
 	warned := map[uint32]bool{}
 	for _, s := range all {

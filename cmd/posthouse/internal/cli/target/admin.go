@@ -19,8 +19,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// CheckUserFilter refuses a password that was probably meant for the user in a command's own --user flag, which hides
-// the global one.
+// CheckUserFilter handles commands whose own --user flag is a filter that shadows the global --user. It returns a usage error if
+// a password is given without a login name, because the user probably mistook the filter for the login.
 func (f *Flags) CheckUserFilter(cmd *cobra.Command) error {
 	env := fromEnvironment()
 	switch filter := cmd.LocalNonPersistentFlags().Lookup("user"); {
@@ -33,15 +33,15 @@ func (f *Flags) CheckUserFilter(cmd *cobra.Command) error {
 	return nil
 }
 
-// OpenAdmin returns a client of the admin API whose requests take at most timeout. If t has several nodes, it probes
-// them and sets t.URL to the one that the client uses.
+// OpenAdmin returns an admin API client whose requests take at most timeout. If t has several nodes, OpenAdmin probes them, and
+// sets t.URL to the chosen node.
 func (t *Target) OpenAdmin(ctx context.Context, timeout time.Duration) *admin.Client {
 	transport := http.DefaultTransport.(*http.Transport).Clone()
 	transport.TLSClientConfig = t.tlsConfig
 	client := &admin.Client{URL: t.URL.String(), User: t.User, Password: t.Password, Token: t.Token, Timeout: timeout,
 		HTTPClient: &http.Client{
 			Transport: advisingTransport{transport, t},
-			// A redirect could take the credentials from https:// to http://.
+			// Do not follow redirects, which could take the credentials from https:// to http://.
 			CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 		}}
 	if len(t.nodes) > 1 {
@@ -52,8 +52,8 @@ func (t *Target) OpenAdmin(ctx context.Context, timeout time.Duration) *admin.Cl
 	return client
 }
 
-// HasLevel reports whether a user has a built-in role of at least the given level. A command checks that before a request that
-// the user has not asked for, because the node records each refusal in its audit log.
+// HasLevel reports whether a user has a built-in role of at least the given level. Commands call HasLevel before an optional
+// request that the user did not ask for, because the node records each refused request in its audit log.
 func HasLevel(user admin.Identity, wanted auth.Level) bool {
 	suffices := func(role string) bool {
 		level, _ := auth.BuiltInRole(role)
@@ -63,10 +63,11 @@ func HasLevel(user admin.Identity, wanted auth.Level) bool {
 	return isUnrestricted || slices.ContainsFunc(user.Roles, suffices)
 }
 
-// Nodes returns the URLs of the target's nodes, without a login. The caller must not change them.
+// Nodes returns the URLs of the target's nodes, without a login. The caller must not modify the result.
 func (t *Target) Nodes() []*url.URL { return t.nodes }
 
-// PeerURL returns the URL for a HOST:PORT that one of the target's nodes has named. It fails if the login may not go there.
+// PeerURL returns the URL for a HOST:PORT that one of the target's nodes has reported. If the target has a login, PeerURL returns
+// an error unless the user's own CA will verify the peer, or the peer and all of the target's nodes are on loopback addresses.
 func (t *Target) PeerURL(address string) (string, error) {
 	peer := &url.URL{Scheme: t.URL.Scheme, Host: address}
 	staysLocal := !isRemote(peer) && !slices.ContainsFunc(t.nodes, isRemote)
@@ -78,7 +79,7 @@ func (t *Target) PeerURL(address string) (string, error) {
 	return peer.String(), nil
 }
 
-// ExplainAPI rewrites or annotates the errors with which the admin API refuses a caller, and timeouts.
+// ExplainAPI adds advice to login errors, permission errors and timeouts from the admin API. Other errors are returned unchanged.
 func (t *Target) ExplainAPI(err error) error {
 	switch {
 	case errors.Is(err, admin.ErrUnauthenticated) && t.User == "" && t.Token == "":
@@ -108,7 +109,7 @@ func (a advisingTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	if err != nil {
 		return nil, a.target.explainConnect(err)
 	}
-	// A TLS port of net/http responds to plain HTTP with this status, in HTTP/1.0.
+	// A net/http TLS listener responds to plain HTTP with this status, in HTTP/1.0.
 	if resp.StatusCode == http.StatusBadRequest && !resp.ProtoAtLeast(1, 1) {
 		defer resp.Body.Close()
 		if body, _ := io.ReadAll(io.LimitReader(resp.Body, 256)); strings.Contains(string(body), "HTTPS server") {

@@ -27,7 +27,7 @@ func (t *Target) URLs() string { return joinURLs(t.nodes) }
 // Connect connects to the target over AMQP. It adds the target's login and TLS settings to options.
 func (t *Target) Connect(ctx context.Context, options client.Options) (*client.Client, error) {
 	options.User = t.User
-	options.KeepURLOrder = true // as for the admin API
+	options.KeepURLOrder = true // try the nodes in order, as for the admin API
 	switch {
 	case t.Token != "":
 		options.Token = t.currentToken
@@ -55,14 +55,16 @@ func (t *Target) Connect(ctx context.Context, options client.Options) (*client.C
 	return c, nil
 }
 
-// canReread reports whether the client can read a file at each dial. Select has used up a pipe or standard input.
+// canReread reports whether the client can read the file again at each dial. A pipe or standard input cannot be read again,
+// because Select has consumed the contents.
 func canReread(path string) bool {
 	info, err := os.Stat(path)
 	isDescriptor := path == "/dev/stdin" || strings.HasPrefix(path, "/dev/fd/")
 	return err == nil && info.Mode().IsRegular() && !isDescriptor
 }
 
-// explainAMQP rewrites an error of client.Connect, whose advice is for programmers, so that it names flags and commands.
+// explainAMQP rewrites an error of client.Connect so that the advice names flags and commands, instead of options for
+// programmers.
 func (t *Target) explainAMQP(err error) error {
 	if untrusted, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
 		return fmt.Errorf("connect to %s: %w", t.URLs(), t.explainConnect(untrusted))

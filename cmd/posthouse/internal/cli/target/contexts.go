@@ -40,7 +40,7 @@ func LoadContexts() (*ContextsFile, error) {
 	}
 	parsed := ContextsFile{}
 	if err := yaml.UnmarshalWithOptions(text, &parsed, yaml.Strict()); err != nil {
-		position := f.path // the library's message is omitted, because it quotes the file with its passwords
+		position := f.path // The library's message is omitted, because it quotes the file, which contains passwords.
 		if e, ok := errors.AsType[yaml.Error](err); ok && e.GetToken() != nil {
 			position = fmt.Sprintf("%s:%d", f.path, e.GetToken().Position.Line)
 		}
@@ -68,7 +68,7 @@ func (f *ContextsFile) Put(name string, s Settings) {
 	f.Contexts[name] = s
 }
 
-// Save replaces the file atomically. Only its owner can read it.
+// Save replaces the file atomically, and makes the file readable only by its owner.
 func (f *ContextsFile) Save() error {
 	if f.path == "" {
 		return errors.New("cannot save the contexts: there is no home directory; set $POSTHOUSE_CONTEXTS to a file name")
@@ -135,7 +135,8 @@ func (s *Settings) Normalize() (err error) {
 	return err
 }
 
-// ReadSecrets completes a new context with a password or token that the flags did not provide.
+// ReadSecrets fills in a new context's password or token from standard input, the environment or a prompt, if the flags gave
+// none.
 func (s *Settings) ReadSecrets(cmd *cobra.Command, passwordStdin bool) (err error) {
 	switch env := fromEnvironment(); {
 	case s.User == "" && (s.Password != "" || passwordStdin):

@@ -1,8 +1,11 @@
 package target
 
-// A target can have several nodes. An admin command chooses one before it sends its first request, and stays with it. So a
-// request is never repeated at another node, where a purge could take effect a second time. Only commands whose requests are
-// safe to repeat move on when their node fails. For pub and sub, waypoint/client chooses the nodes.
+// A target can have several nodes. An admin command chooses a node before its first request, and then keeps using that node. A
+// request is therefore not retried at another node, where a purge, for example, could take effect a second time. Only commands
+// whose requests are idempotent fail over, by calling EnableFailover. For pub and sub, waypoint/client chooses the nodes.
+//
+// chooseNode probes the nodes concurrently, with staggered starts. With three nodes, the probes start after 0, 200 and 400 ms,
+// and all time out at 3.6 s. If the first host is down, the command can use the second node after little more than 200 ms.
 
 import (
 	"context"
@@ -17,14 +20,15 @@ import (
 )
 
 const (
-	// nodeTimeout is how long a node may take to respond while there are others to try.
+	// nodeTimeout is how long a node may take to respond to a probe, when the target has several nodes.
 	nodeTimeout = 3 * time.Second
-	// probeStagger is the head start of each node over the next. A host that is down may not even refuse the connection.
+	// probeStagger is the delay between the probes of consecutive nodes. The probes overlap because a host that is down may not
+	// even refuse the connection.
 	probeStagger = 200 * time.Millisecond
 )
 
-// chooseNode returns a node that is ready, preferably an early one. Without one it returns the first that responds, which can
-// still explain the outage, or else nil. The readiness check needs the login of client.
+// chooseNode returns a ready node, preferring the nodes early in the list. If no node is ready, it returns the first node that
+// responds, because that node can still explain the outage, or else nil. The probes use the login of client.
 func chooseNode(ctx context.Context, client admin.Client, nodes []*url.URL) *url.URL {
 	ctx, cancel := context.WithTimeout(ctx, nodeTimeout+time.Duration(len(nodes))*probeStagger)
 	defer cancel()
@@ -57,10 +61,10 @@ func chooseNode(ctx context.Context, client admin.Client, nodes []*url.URL) *url
 	return nodes[responding]
 }
 
-// checkReady returns nil if a node is ready. For a user who may not ask that, it is enough that the node accepts the login.
+// checkReady returns nil if the node is ready. If the user may not query readiness, a successful login is enough.
 func checkReady(ctx context.Context, client *admin.Client) error {
 	if client.User == "" && client.Token == "" {
-		return client.Ready(ctx) // an anonymous caller may do everything, or cannot log in
+		return client.Ready(ctx) // an anonymous caller either has all permissions or cannot log in
 	}
 	me, err := client.WhoAmI(ctx)
 	if err != nil || !HasLevel(me, auth.Monitor) {
@@ -69,8 +73,8 @@ func checkReady(ctx context.Context, client *admin.Client) error {
 	return client.Ready(ctx)
 }
 
-// EnableFailover makes client, which is from t.OpenAdmin, choose another node after a request has got no response. Only a command
-// whose requests are safe to repeat may call it.
+// EnableFailover makes client, which must come from t.OpenAdmin, choose a node again after a request gets no response or status
+// 503. Only a command whose requests are idempotent may call EnableFailover.
 func (t *Target) EnableFailover(client *admin.Client) {
 	if len(t.nodes) < 2 {
 		return
@@ -82,7 +86,8 @@ func (t *Target) EnableFailover(client *admin.Client) {
 	client.HTTPClient = &httpClient
 }
 
-// failoverTransport sends each request to the current node. The caller polls, so a request that fails is not repeated.
+// failoverTransport sends each request to the current node. It does not retry a failed request, because the caller polls or
+// retries.
 type failoverTransport struct {
 	direct  admin.Client
 	nodes   []*url.URL
@@ -93,7 +98,7 @@ func (t *failoverTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	node := t.current.Load()
 	if node == nil {
 		if node = chooseNode(r.Context(), t.direct, t.nodes); node == nil {
-			node = t.nodes[0] // for its error
+			node = t.nodes[0] // no node responds; report the first node's error
 		}
 		t.current.Store(node)
 	}

@@ -1,14 +1,15 @@
 package target
 
-// A command finds its node and its login in three sources: the flags, the environment and a context. The first source
-// wins. A context that is named with --context is a flag too, so it comes before the environment.
+// A command takes its node and its login from three sources, in this order of precedence: the flags, the environment and a
+// context. A context that --context names counts as a flag, and so comes before the environment.
 //
 // The sources are not merged field by field, because that would combine settings that do not belong together:
 //
-//   - The first source that names a server decides, even if it names only the other protocol's address. Otherwise
-//     `--url staging` would run an admin command on the context's production cluster.
+//   - The first source that names a server decides, even if it names only the other protocol's address. Otherwise `--url staging`
+//     would run an admin command on the context's production cluster.
 //   - The first source that names a login decides, and a context's password is used only for the context's user.
-//   - A context's login goes only to the context's own addresses, or over TLS to a node that the context's CA vouches for.
+//   - A context's login is sent only to the context's own addresses, or over TLS to a node whose certificate the context's CA has
+//     signed.
 
 import (
 	"bytes"
@@ -31,7 +32,7 @@ type Protocol struct {
 	mismatch       string // the error if the user has selected a node for the other protocol only
 }
 
-// The protocols. pub and sub use AMQP, and all other commands the admin API.
+// The protocols. pub, sub and bench use AMQP, and the other commands use the admin API.
 var (
 	AMQP = &Protocol{"--url", "$POSTHOUSE_URL", "amqp", "amqps", "amqp://127.0.0.1:5672",
 		"this command uses AMQP, not the admin API: --api and $POSTHOUSE_API do not apply; pass --url amqp[s]://HOST:PORT"}
@@ -39,7 +40,7 @@ var (
 		"this command uses the admin API, not AMQP: --url and $POSTHOUSE_URL do not apply; pass --api http[s]://HOST:8672"}
 )
 
-// parse parses a node's address, which may lack the scheme. Its errors do not quote the address, which may hold a password.
+// parse parses a node's address, which may lack the scheme. Errors do not quote the address, because it may contain a password.
 func (p *Protocol) parse(address string, tlsByDefault bool) (*url.URL, error) {
 	if !strings.Contains(address, "://") {
 		scheme := p.plain
@@ -50,14 +51,14 @@ func (p *Protocol) parse(address string, tlsByDefault bool) (*url.URL, error) {
 	}
 	u, err := url.Parse(strings.TrimRight(address, "/"))
 	if err != nil || u.Hostname() == "" || (u.Scheme != p.plain && u.Scheme != p.secure) ||
-		strings.Contains(u.Path+u.RawQuery+u.Fragment, "@") { // an unescaped password has ended the host early
+		strings.Contains(u.Path+u.RawQuery+u.Fragment, "@") { // an unescaped /, ? or # in the password has ended the host early
 		return nil, exit.Usagef("%s or %s: invalid URL; write %s://HOST:PORT or %s://HOST:PORT", p.flag, p.variable, p.plain, p.secure)
 	}
 	return u, nil
 }
 
-// parseList is parse for a list of addresses with commas between them. Only the first may have a user and a password, and
-// all must have its scheme.
+// parseList parses a comma-separated list of addresses. Only the first address may have a user and a password, and all addresses
+// must have the same scheme.
 func (p *Protocol) parseList(addresses string, tlsByDefault bool) (urls []*url.URL, err error) {
 	loginEnd := strings.LastIndex(addresses, "@") + 1 // a password may contain commas
 	if strings.Count(addresses[:loginEnd], "://") > 1 {
@@ -118,7 +119,7 @@ type Flags struct {
 	contextName, tokenFile string
 }
 
-// Add declares the flags. Their defaults do not come from the environment, because the help would print them.
+// Add declares the flags. The defaults do not come from the environment, because the help would print the variables' values.
 func (f *Flags) Add(set *pflag.FlagSet) {
 	set.StringVar(&f.contextName, "context", "", "saved connection settings to use instead of the current context [$POSTHOUSE_CONTEXT]")
 	set.StringVar(&f.URL, "url", "", "nodes for pub and sub, comma-separated (default "+AMQP.defaultURL+") [$POSTHOUSE_URL]")
@@ -172,7 +173,8 @@ func (f *Flags) SelectedContext(file *ContextsFile) string {
 	return cmp.Or(f.contextName, os.Getenv("POSTHOUSE_CONTEXT"), file.Current)
 }
 
-// sources returns the sources in order of precedence, and the context among them, which is empty if there is none.
+// sources returns the sources in order of precedence. saved points to the context's entry in all, and is empty if no context is
+// selected.
 func (f *Flags) sources() (all []*Settings, saved *Settings, err error) {
 	flags, err := f.Read()
 	if err != nil {
@@ -202,7 +204,7 @@ func first(sources []*Settings, match func(*Settings) bool) *Settings {
 	return &Settings{}
 }
 
-// Resolve selects the node and the login for a protocol. The target may have a user without a password.
+// Resolve selects the node and the login for a protocol. It never prompts, so the target may have a user but no password.
 func (f *Flags) Resolve(p *Protocol) (*Target, error) {
 	sources, saved, err := f.sources()
 	if err != nil {
@@ -248,10 +250,10 @@ func (f *Flags) Resolve(p *Protocol) (*Target, error) {
 	return t, t.selectLogin(sources)
 }
 
-// ErrNoUser is the error of Resolve and Select if a source has a password, but none names its user.
+// ErrNoUser is returned by Resolve and Select if a source has a password, but no source names a user.
 var ErrNoUser = exit.Usagef("a password is given, but no user; pass --user or set $POSTHOUSE_USER")
 
-// selectLogin sets the target's credentials from the sources, of which the first is the flags.
+// selectLogin sets the target's credentials from the sources. sources[0] must be the flags.
 func (t *Target) selectLogin(sources []*Settings) error {
 	overAMQP := t.protocol == AMQP
 	hasCert := func(s *Settings) bool { return s.Cert != "" || s.Key != "" }
@@ -264,7 +266,7 @@ func (t *Target) selectLogin(sources []*Settings) error {
 	flags := sources[0]
 	presentsCert := overAMQP && hasCert(login) && t.TLS
 	if presentsCert {
-		// A password or a token may go with it, because a node can require both.
+		// A password or a token may accompany the certificate, because a node can require both.
 		t.Cert = cmp.Or(flags.Cert, login.Cert)
 		t.Key = first(sources, func(s *Settings) bool { return s.Key != "" }).Key
 	}

@@ -24,7 +24,7 @@ func readSecretFile(flag, path string) (Secret, error) {
 	}
 	f, err := os.Open(path)
 	if err != nil {
-		// The path is omitted in case the user has passed the secret itself.
+		// Omit the path from the error, in case the user passed the secret itself instead of a file name.
 		return "", exit.Usagef("%s: cannot open the file: %w", flag, errors.Unwrap(err))
 	}
 	defer f.Close()

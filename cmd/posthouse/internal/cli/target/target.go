@@ -1,11 +1,12 @@
-// Package target decides which node a command talks to and with which login, and connects to it.
+// Package target selects the node and the login for a command, and connects to the node.
 //
-// [Flags] combines the flags, the environment and the saved contexts into a [Target], which opens the admin API or an
-// AMQP connection. These rules hold throughout:
+// [Flags] combines the flags, the environment and the saved contexts into a [Target], which opens the admin API or an AMQP
+// connection. These rules hold throughout:
 //
 //   - No error or printed URL contains a password or a token.
-//   - A context's login goes only to the context's own nodes, or to peers that its CA vouches for; see flags.go and [Target.PeerURL].
-//   - An admin request that may change something is never repeated at another node; see failover.go.
+//   - A context's login is sent only to the context's own nodes, or to peers whose certificates the context's CA has signed; see
+//     flags.go and [Target.PeerURL].
+//   - An admin request is never retried at another node unless the request is idempotent; see failover.go.
 package target
 
 import (
@@ -25,14 +26,16 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 )
 
-// Target is the node that a command connects to, and its login there. At most one of Password and Token is set.
+// Target is the node that a command connects to, together with the login. At most one of Password and Token is set.
 type Target struct {
-	protocol       *Protocol
-	nodes          []*url.URL // the candidates, in order; without a user or password, so that they can be printed
-	URL            *url.URL   // the one in use; see failover.go
-	TLS            bool
-	CA, Cert, Key  string      // PEM files
-	hasOwnCA       bool        // CA is set, and is the context's if one applies; the system's CAs vouch for strangers too
+	protocol      *Protocol
+	nodes         []*url.URL // the candidates, in order; without a user or password, so that they can be printed
+	URL           *url.URL   // the node in use; see failover.go
+	TLS           bool
+	CA, Cert, Key string // PEM files
+	// hasOwnCA means that CA is set, and is the context's CA if a context applies. The system's CAs do not count, because they
+	// also sign the certificates of unrelated hosts.
+	hasOwnCA       bool
 	tlsConfig      *tls.Config // set by Select
 	User, Password string
 	passwordFile   string // set by Select if Password came from a file
@@ -40,14 +43,14 @@ type Target struct {
 	tokenFile      string // set if Token must be read again for each use
 	AllowPlaintext bool
 
-	// Names of contexts, each empty if it does not apply.
-	Context       string // URL came from it
-	SecretContext string // Password or Token came from it
-	withheld      string // it is selected, but its login is not sent to URL
+	// The following fields are names of contexts, and are empty if they do not apply.
+	Context       string // the context that supplied URL
+	SecretContext string // the context that supplied Password or Token
+	withheld      string // the selected context, if its login must not be sent to URL
 }
 
-// Select returns a target that is ready to connect: unlike Resolve, it loads the TLS files and may prompt for a
-// password. It refuses to expose a login to the admin API without --allow-plaintext.
+// Select returns a target that is ready to connect. Unlike Resolve, it loads the TLS files and may prompt for a password. Without
+// --allow-plaintext, Select refuses to send a login to a remote admin API without TLS.
 func (f *Flags) Select(cmd *cobra.Command, p *Protocol) (*Target, error) {
 	t, err := f.Resolve(p)
 	if err != nil {
@@ -75,17 +78,17 @@ func (f *Flags) Select(cmd *cobra.Command, p *Protocol) (*Target, error) {
 	return t, nil
 }
 
-// AdminTargetFor returns the admin API that is configured together with node, a selected AMQP target, with the same login.
-// It never prompts. It returns nil if there is no such API, or if using it would expose the login.
+// AdminTargetFor returns the admin API that is configured together with node, which is an AMQP target from Select. The result has
+// node's login, so there is never a prompt. The result is nil if there is no such API, or if a request would expose the login.
 func (f *Flags) AdminTargetFor(node *Target) *Target {
 	flags := *f
-	flags.PasswordFile, flags.tokenFile = "", "" // they may be pipes, which Select has emptied
+	flags.PasswordFile, flags.tokenFile = "", "" // the files may be pipes that Select has consumed
 	t, err := flags.Resolve(AdminAPI)
 	if err != nil || (t.exposed() && !t.AllowPlaintext) {
 		return nil
 	}
 	if t.withheld != "" && node.withheld == "" {
-		// The node's login may come from the context, which does not trust this API.
+		// node's login may come from the context, which does not trust this API's address.
 		return nil
 	}
 	t.User, t.Password, t.Token, t.tokenFile = node.User, node.Password, node.Token, node.tokenFile
@@ -95,7 +98,7 @@ func (f *Flags) AdminTargetFor(node *Target) *Target {
 	return t
 }
 
-// exposed reports whether other machines could read the connection, whichever node it goes to.
+// exposed reports whether the connection could be unencrypted and leave this machine, for any of the target's nodes.
 func (t *Target) exposed() bool {
 	return !t.TLS && (isRemote(t.URL) || slices.ContainsFunc(t.nodes, isRemote))
 }

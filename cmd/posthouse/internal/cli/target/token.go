@@ -1,7 +1,8 @@
 package target
 
-// A token is either one of the cluster's own API tokens, which only the admin API accepts, or an issuer's. An issuer's token
-// expires soon and is replaced in its file. So settings keep that file's path, and each dial and request reads it again.
+// There are two kinds of token. The cluster's own API tokens are accepted only by the admin API. An issuer's token (a JWT) is
+// short-lived, and is regularly replaced in its file. Settings therefore keeps the path of that file, and each dial and each
+// request reads the file again.
 
 import (
 	"context"
@@ -19,7 +20,8 @@ func (s *Settings) HasToken() bool { return s.Token != "" || s.TokenFile != "" }
 
 func (s *Settings) hasIssuerToken() bool { return s.TokenFile != "" || auth.IsJWT(string(s.Token)) }
 
-// useIssuerToken logs in with the token of source. user chooses among the users that the token matches, and can be empty.
+// useIssuerToken makes the target log in with the token in source. user, if not empty, chooses among the users that the token
+// matches.
 func (t *Target) useIssuerToken(source *Settings, user string) (err error) {
 	if !t.TLS {
 		return exit.Usagef("an issuer's token needs TLS: begin %s with %s://", t.protocol.flag, t.protocol.secure)
@@ -43,7 +45,8 @@ func (t *Target) currentToken(ctx context.Context) (string, error) {
 	return client.TokenFile(t.tokenFile)(ctx)
 }
 
-// sendWithToken sends r with the token that is in the file now. It repeats r while the node is fetching that token's key.
+// sendWithToken sends r with the token that is currently in the file. While the node is still fetching the issuer's signing key
+// (status 503 with Retry-After), r is retried every second.
 func (t *Target) sendWithToken(transport http.RoundTripper, r *http.Request) (*http.Response, error) {
 	const pause = time.Second
 	ctx := r.Context()
@@ -52,14 +55,14 @@ func (t *Target) sendWithToken(transport http.RoundTripper, r *http.Request) (*h
 		if r.GetBody != nil {
 			attempt.Body, _ = r.GetBody() // admin.Client's bodies are in memory
 		}
-		// While the file is being replaced, the token that the command began with may still be valid.
+		// If the file is unreadable while being replaced, keep the command's original token, which may still be valid.
 		if token, err := t.currentToken(ctx); err == nil && token != "" {
 			attempt.Header.Set("Authorization", "Bearer "+token)
 		}
 		resp, err := transport.RoundTrip(attempt)
 		asksForRetry := err == nil && resp.StatusCode == http.StatusServiceUnavailable && resp.Header.Get("Retry-After") != ""
 		deadline, hasDeadline := ctx.Deadline()
-		isLast := hasDeadline && time.Until(deadline) < 2*pause // the node's reason says more than a timeout
+		isLast := hasDeadline && time.Until(deadline) < 2*pause // the node's error is more useful than a timeout
 		if !asksForRetry || isLast || !auth.IsJWT(t.Token) {
 			return resp, err
 		}
