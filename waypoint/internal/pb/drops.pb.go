@@ -23,11 +23,11 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// DropFilter selects some of a subscription's drops. An empty one selects all.
+// DropFilter selects some of a subscription's drops. An empty filter selects all drops.
 type DropFilter struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// since and until bound the time of the drop; 0 is no bound. The log records a run of drops with its first and last time,
-	// and a run that overlaps the period is selected as a whole.
+	// since and until bound the time of the drop; 0 means no bound. The log records consecutive drops as a drop extent, with only
+	// the first and the last time, so an extent that overlaps the period is selected as a whole.
 	Since int64 `protobuf:"varint,1,opt,name=since,proto3" json:"since,omitempty"`
 	Until int64 `protobuf:"varint,2,opt,name=until,proto3" json:"until,omitempty"`
 	// causes has values of model.Cause.
@@ -143,12 +143,13 @@ func (x *ListDropsRequest) GetFilter() *DropFilter {
 // ListDropsResponse responds to ListDropsRequest.
 type ListDropsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// groups has the latest rpc.MaxDropGroups, oldest first, and omitted counts the earlier ones.
+	// groups has the latest rpc.MaxDropGroups groups, oldest first. omitted counts the earlier groups.
 	Groups  []*DropGroup `protobuf:"bytes,1,rep,name=groups,proto3" json:"groups,omitempty"`
 	Omitted uint64       `protobuf:"varint,2,opt,name=omitted,proto3" json:"omitted,omitempty"`
-	// total is the sum of all groups, including the omitted ones. It has no cause.
+	// total is the sum of all groups, including the omitted groups. total.cause is empty.
 	Total *DropGroup `protobuf:"bytes,3,opt,name=total,proto3" json:"total,omitempty"`
-	// shortage says why the subscription now keeps less than its limits allow: "disk", "quota", or empty.
+	// shortage says why fewer dropped messages currently stay recoverable than the subscription's limits allow: "disk", "quota",
+	// or empty.
 	Shortage      string `protobuf:"bytes,4,opt,name=shortage,proto3" json:"shortage,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -212,25 +213,27 @@ func (x *ListDropsResponse) GetShortage() string {
 	return ""
 }
 
-// DropGroup describes drops that have one cause and are close in time.
+// DropGroup describes drops that have the same cause and are close in time.
 type DropGroup struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// cause is the name of a model.Cause.
 	Cause string `protobuf:"bytes,1,opt,name=cause,proto3" json:"cause,omitempty"`
-	// first and last are the times of the drops.
+	// first and last are the times of the first and the last drop.
 	First int64 `protobuf:"varint,2,opt,name=first,proto3" json:"first,omitempty"`
 	Last  int64 `protobuf:"varint,3,opt,name=last,proto3" json:"last,omitempty"`
-	// from and through bound their seqs. Messages in between may have been acknowledged.
+	// from and through bound the seqs of the dropped messages. Other messages in that range may have been acknowledged.
 	From     uint64 `protobuf:"varint,4,opt,name=from,proto3" json:"from,omitempty"`
 	Through  uint64 `protobuf:"varint,5,opt,name=through,proto3" json:"through,omitempty"`
 	Messages uint64 `protobuf:"varint,6,opt,name=messages,proto3" json:"messages,omitempty"`
 	Bytes    uint64 `protobuf:"varint,7,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	// These are disjoint parts of messages. recoverable can be redelivered, and moved went to or from a dead-letter queue.
+	// The next three fields count disjoint subsets of the group's messages. recoverable counts the messages that can be
+	// redelivered. redelivered counts the messages that have been redelivered. moved counts the messages that went to or from a
+	// dead-letter queue.
 	Recoverable      uint64 `protobuf:"varint,8,opt,name=recoverable,proto3" json:"recoverable,omitempty"`
 	Redelivered      uint64 `protobuf:"varint,9,opt,name=redelivered,proto3" json:"redelivered,omitempty"`
 	Moved            uint64 `protobuf:"varint,10,opt,name=moved,proto3" json:"moved,omitempty"`
 	RecoverableBytes uint64 `protobuf:"varint,11,opt,name=recoverable_bytes,json=recoverableBytes,proto3" json:"recoverable_bytes,omitempty"`
-	// folded means that the log has only these sums left, and no longer knows the single messages.
+	// totals_only means that the drop log has only these sums left, and no longer identifies the individual messages.
 	TotalsOnly    bool `protobuf:"varint,12,opt,name=totals_only,json=totalsOnly,proto3" json:"totals_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -350,21 +353,22 @@ func (x *DropGroup) GetTotalsOnly() bool {
 	return false
 }
 
-// RedeliverRequest appends copies of a page of kept messages to their subscription's backlog, in order. The leader responds
-// once that is applied. The same command marks the originals as redelivered, so a retry copies none of them again.
+// RedeliverRequest appends copies of a page of recoverable messages to the subscription's backlog, in order. The leader
+// responds once the command is applied. The same command marks the originals as redelivered, so a retry creates no duplicates.
 type RedeliverRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Sub   uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`
-	// from and through bound the seqs. through is required, so that a copy that is dropped again does not go round forever.
+	// from and through bound the seqs. through is required, so that a copy that is dropped again is not redelivered endlessly.
 	From     uint64      `protobuf:"varint,2,opt,name=from,proto3" json:"from,omitempty"`
 	Through  uint64      `protobuf:"varint,3,opt,name=through,proto3" json:"through,omitempty"`
 	Filter   *DropFilter `protobuf:"bytes,4,opt,name=filter,proto3" json:"filter,omitempty"`
 	Selector string      `protobuf:"bytes,5,opt,name=selector,proto3" json:"selector,omitempty"`
-	// leave_room fills the backlog only to half of its limits, so that new messages do not make it overflow.
+	// leave_room fills the backlog only to half of the limits, so that new messages do not cause an overflow.
 	LeaveRoom bool `protobuf:"varint,6,opt,name=leave_room,json=leaveRoom,proto3" json:"leave_room,omitempty"`
 	// dry_run counts the page's messages, whether or not they fit, and changes nothing.
 	DryRun bool `protobuf:"varint,7,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
-	// counted_messages and counted_bytes measure what the earlier pages of a dry run have found. It would be in the backlog by now.
+	// counted_messages and counted_bytes measure the messages that the earlier pages of a dry run have found. The leader treats
+	// those messages as part of the backlog, as they would be in a real run.
 	CountedMessages uint64 `protobuf:"varint,8,opt,name=counted_messages,json=countedMessages,proto3" json:"counted_messages,omitempty"`
 	CountedBytes    uint64 `protobuf:"varint,9,opt,name=counted_bytes,json=countedBytes,proto3" json:"counted_bytes,omitempty"`
 	unknownFields   protoimpl.UnknownFields
@@ -472,14 +476,16 @@ type RedeliverResponse struct {
 	Bytes    uint64 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// next is the seq to continue from, or 0 at the end. A page may be empty without being the last.
 	Next uint64 `protobuf:"varint,3,opt,name=next,proto3" json:"next,omitempty"`
-	// full names the model.Cause for which the message at next does not fit: max-messages, max-bytes, disk or suspended.
-	// It is "memory" if the drop log has no room for the runs that the selection would leave.
+	// full names the model.Cause for which the message at next does not fit: max-messages, max-bytes, disk or suspended. full is
+	// "memory" if the drop log has no room for the extents that redelivering only the selected messages would create.
 	Full string `protobuf:"bytes,4,opt,name=full,proto3" json:"full,omitempty"`
-	// too_large counts the messages that were passed over because each alone exceeds max-bytes. They stay kept.
+	// too_large counts the messages that were skipped because each alone exceeds max-bytes. These messages stay recoverable.
 	TooLarge uint64 `protobuf:"varint,5,opt,name=too_large,json=tooLarge,proto3" json:"too_large,omitempty"`
-	// total counts all messages that the subscription has ever had redelivered. Unlike messages, it survives a retry.
+	// total counts all messages that have ever been redelivered to the subscription. Unlike messages, total is still correct
+	// after a retry.
 	Total uint64 `protobuf:"varint,6,opt,name=total,proto3" json:"total,omitempty"`
-	// fitting counts the messages of a dry run that precede the first one that does not fit. full is then about that one.
+	// fitting counts the messages that a dry run found before the first message that does not fit. In a dry run, full refers to
+	// that message.
 	Fitting       uint64 `protobuf:"varint,7,opt,name=fitting,proto3" json:"fitting,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -27,12 +27,13 @@ const (
 type FindRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Address string                 `protobuf:"bytes,1,opt,name=address,proto3" json:"address,omitempty"`
-	// With a selector, the message is the first stored one from seq on that matches. Without one, it is the one at seq.
+	// With a selector, the request is for the first matching stored message at or after seq. Without a selector, the request is
+	// for the message at seq.
 	Selector string `protobuf:"bytes,2,opt,name=selector,proto3" json:"selector,omitempty"`
 	Seq      uint64 `protobuf:"varint,3,opt,name=seq,proto3" json:"seq,omitempty"`
-	// after_sub leaves out the subscriptions up to this ID, for the message at seq.
+	// after_sub is for paging. For the message at seq, the response omits the subscriptions with IDs up to after_sub.
 	AfterSub uint64 `protobuf:"varint,4,opt,name=after_sub,json=afterSub,proto3" json:"after_sub,omitempty"`
-	// owner restricts the response to this user's subscriptions, and the queue of the address.
+	// owner restricts the response to this user's subscriptions and to the address's queue.
 	Owner         *string `protobuf:"bytes,5,opt,name=owner,proto3,oneof" json:"owner,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -107,7 +108,7 @@ func (x *FindRequest) GetOwner() string {
 type FindResponse struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Findings []*Finding             `protobuf:"bytes,1,rep,name=findings,proto3" json:"findings,omitempty"`
-	// next and next_after_sub are seq and after_sub for the next page. next is 0 at the end.
+	// next and next_after_sub are the values of seq and after_sub for the next page. next is 0 at the end.
 	Next          uint64 `protobuf:"varint,2,opt,name=next,proto3" json:"next,omitempty"`
 	NextAfterSub  uint64 `protobuf:"varint,3,opt,name=next_after_sub,json=nextAfterSub,proto3" json:"next_after_sub,omitempty"`
 	Searched      uint64 `protobuf:"varint,4,opt,name=searched,proto3" json:"searched,omitempty"`

@@ -21,8 +21,8 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// RefreshKeysRequest tells meta's leader that tokens of these issuers had unknown keys. The response is empty, and does not
-// wait for the fetch.
+// RefreshKeysRequest tells the meta leader that tokens from these issuers were signed with unknown keys. The response is empty,
+// and is sent without waiting for the keys to be fetched.
 type RefreshKeysRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Issuers       []string               `protobuf:"bytes,1,rep,name=issuers,proto3" json:"issuers,omitempty"`
@@ -67,7 +67,7 @@ func (x *RefreshKeysRequest) GetIssuers() []string {
 	return nil
 }
 
-// GetKeyFetchesRequest asks meta's leader how its fetches of the issuers' keys have ended.
+// GetKeyFetchesRequest asks the meta leader for the results of fetching each issuer's keys.
 type GetKeyFetchesRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -149,11 +149,11 @@ func (x *KeyFetchesResponse) GetIssuers() map[string]*KeyFetch {
 	return nil
 }
 
-// KeyFetch is empty until the leader's first attempt has ended.
+// KeyFetch is the result of fetching one issuer's keys. It is empty until the leader's first attempt has ended.
 type KeyFetch struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	SucceededAt   int64                  `protobuf:"varint,1,opt,name=succeeded_at,json=succeededAt,proto3" json:"succeeded_at,omitempty"` // Unix milliseconds
-	Error         string                 `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"`                                 // of the latest attempt
+	Error         string                 `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"`                                 // the error of the latest attempt
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

@@ -79,9 +79,9 @@ func (Direction) EnumDescriptor() ([]byte, []int) {
 
 // Packet is the unit that the network carries: a header (fields 1 to 5), followed by any number of messages.
 //
-// Package rpc reads and writes packets field by field, because the order of messages across fields matters and payloads
-// must not be copied. It takes the field numbers from this definition, so adding a session message takes only a field
-// here. A receiver rejects a packet with a field that it does not know.
+// Package rpc reads and writes packets field by field, because the order of messages across fields matters and payloads must
+// not be copied. The package takes the field numbers from this definition, so a new session message needs only a new field
+// here. A receiver rejects a packet that has an unknown field.
 type Packet struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// min_version is the lowest feature level that interprets every message in the packet correctly.
@@ -91,10 +91,10 @@ type Packet struct {
 	Group uint32 `protobuf:"fixed32,3,opt,name=group,proto3" json:"group,omitempty"`
 	// session is the session's ID, or the call's ID for DIRECTION_CALL.
 	Session uint64 `protobuf:"fixed64,4,opt,name=session,proto3" json:"session,omitempty"`
-	// seq numbers a session's packets in each direction, from 1. A Ping or Pong has no number of its own and repeats the
-	// previous one, so that the loss of the last packet is detected too. A SessionReset has 0.
+	// seq numbers a session's packets in each direction, from 1. A Ping or Pong repeats the previous packet's number, so that the
+	// receiver also detects the loss of the last packet. A SessionReset has seq 0.
 	Seq uint64 `protobuf:"fixed64,5,opt,name=seq,proto3" json:"seq,omitempty"`
-	// These messages carry payloads or have an entry per AMQP message. They are framed by hand (rpc/frames.go).
+	// These messages carry payloads or have an entry per AMQP message, and are framed by hand (rpc/frames.go).
 	PublishBatch [][]byte `protobuf:"bytes,6,rep,name=publish_batch,json=publishBatch,proto3" json:"publish_batch,omitempty"`
 	Deliver      [][]byte `protobuf:"bytes,7,rep,name=deliver,proto3" json:"deliver,omitempty"`
 	Outcome      [][]byte `protobuf:"bytes,8,rep,name=outcome,proto3" json:"outcome,omitempty"`
@@ -469,7 +469,7 @@ func (x *Packet) GetTransactionFragment() []*TransactionFragment {
 	return nil
 }
 
-// Request starts a call. The type of its body selects the operation.
+// Request starts a call. The type of the body selects the operation.
 type Request struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// type is the full protobuf name of the message in body.
@@ -523,8 +523,8 @@ func (x *Request) GetBody() []byte {
 	return nil
 }
 
-// Response ends a call. At most one of type, refused, not_leader and unavailable is set; none means success without a
-// result.
+// Response ends a call. At most one of type, refused, not_leader and unavailable is set. If none is set, the call has succeeded
+// without a result.
 type Response struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// type is the full protobuf name of the result in body.
@@ -666,7 +666,7 @@ func (x *RequestError) GetInfo() map[string]string {
 	return nil
 }
 
-// NodeQueryRequest is a query that a node's admin server sends to another node. The waypoint does not interpret it.
+// NodeQueryRequest is a query that a node's admin server sends to another node. The query is opaque to the waypoint.
 type NodeQueryRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Op            string                 `protobuf:"bytes,1,opt,name=op,proto3" json:"op,omitempty"`

@@ -1,4 +1,4 @@
-// Requests to a shard leader. All are idempotent, so a caller that gets no response retries. A request without a
+// Requests to a shard leader. All requests are idempotent, so a caller that gets no response retries. A request without a
 // matching response message has no result. Every bytes field named "limits" is an encoded model.Limits.
 //
 // Times are in Unix milliseconds. An operator's request for a subscription that has no cursor in the shard fails with
@@ -27,25 +27,26 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// UpdateCursorsRequest creates, changes and deletes cursors. The leader responds once all of it is applied. Starting a
-// cursor that exists succeeds, and so does any other operation on one that does not.
+// UpdateCursorsRequest creates, changes and deletes cursors. The leader responds once the whole request is applied. Starting a
+// cursor that already exists succeeds, and so does any other operation on a cursor that does not exist.
 type UpdateCursorsRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Start  []*StartCursor         `protobuf:"bytes,1,rep,name=start,proto3" json:"start,omitempty"`
 	End    []uint64               `protobuf:"varint,2,rep,packed,name=end,proto3" json:"end,omitempty"`
 	Limits []*CursorLimits        `protobuf:"bytes,3,rep,name=limits,proto3" json:"limits,omitempty"`
-	// end_idle lists queues to delete if they are empty and unused. The others are refused.
+	// end_idle lists queues to delete. The shard refuses to delete a queue that is in use or is not empty. Recoverable messages
+	// and the publishes of prepared transactions count as content, like the backlog.
 	EndIdle []uint64 `protobuf:"varint,4,rep,packed,name=end_idle,json=endIdle,proto3" json:"end_idle,omitempty"`
-	// end_empty lists subscriptions to delete if they are empty, even if they are in use. The others are refused.
+	// end_empty lists subscriptions to delete, even if in use. The shard refuses to delete a subscription that is not empty.
 	EndEmpty []uint64 `protobuf:"varint,5,rep,packed,name=end_empty,json=endEmpty,proto3" json:"end_empty,omitempty"`
-	// resume lists subscriptions, suspended by a limit, that are to store new messages again.
+	// resume lists subscriptions that a limit has suspended, and that should store new messages again.
 	Resume []uint64 `protobuf:"varint,6,rep,packed,name=resume,proto3" json:"resume,omitempty"`
-	// number orders meta's requests to a shard, starting at 1. The shard applies a request only if it has the next
-	// number, so a delayed one cannot undo its successors. It is 0 in an operator's request, which is always applied.
+	// number orders meta's requests to a shard, starting at 1. The shard applies only the request with the next number, so a
+	// delayed request cannot undo later requests. number is 0 in an operator's request, which is always applied.
 	Number         uint64                 `protobuf:"varint,7,opt,name=number,proto3" json:"number,omitempty"`
 	ReportReplaced []*ShardReportReplaced `protobuf:"bytes,8,rep,name=report_replaced,json=reportReplaced,proto3" json:"report_replaced,omitempty"`
-	// end_unbound lists queues that bound ones replace. It is like end_idle, but a queue that has never had a message may have
-	// links, which are told to attach again. It needs feature level 2.
+	// end_unbound lists queues that are being replaced by bound queues. It works like end_idle, except that a queue that has
+	// never had a message may have links. The leader makes those links attach again. Needs feature level 2.
 	EndUnbound    []uint64 `protobuf:"varint,9,rep,packed,name=end_unbound,json=endUnbound,proto3" json:"end_unbound,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -144,7 +145,7 @@ func (x *UpdateCursorsRequest) GetEndUnbound() []uint64 {
 	return nil
 }
 
-// StartCursor creates a cursor at the end of a topic.
+// StartCursor creates a cursor at the end of a feed, which is the shard's log of the messages for one address and selector.
 type StartCursor struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Sub     uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`
@@ -156,7 +157,7 @@ type StartCursor struct {
 	Limits   []byte `protobuf:"bytes,6,opt,name=limits,proto3" json:"limits,omitempty"`
 	// shared means that several links compete for the messages.
 	Shared bool `protobuf:"varint,7,opt,name=shared,proto3" json:"shared,omitempty"`
-	// definition is an encoded MetaCreate, from which a recovery can rebuild the subscription if meta has lost it.
+	// definition is an encoded MetaCreate, from which a recovery can rebuild the subscription if meta has lost the record.
 	Definition    []byte `protobuf:"bytes,8,opt,name=definition,proto3" json:"definition,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -253,13 +254,13 @@ type CursorLimits struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Sub    uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`
 	Limits []byte                 `protobuf:"bytes,2,opt,name=limits,proto3" json:"limits,omitempty"`
-	// removed means that the subscription is deleted but can be undeleted. Its link ends, and no other may attach.
+	// removed means that the subscription is deleted but can be undeleted. The current link ends, and no other link may attach.
 	Removed bool `protobuf:"varint,3,opt,name=removed,proto3" json:"removed,omitempty"`
 	// name is the subscription's new name, or empty if unchanged.
 	Name string `protobuf:"bytes,4,opt,name=name,proto3" json:"name,omitempty"`
-	// version orders updates. One that is older than the last deletion or undeletion is ignored.
+	// version orders the updates. An update that is older than the last deletion or undeletion is ignored.
 	Version uint64 `protobuf:"varint,5,opt,name=version,proto3" json:"version,omitempty"`
-	// shared makes an exclusive cursor shared, permanently. Its link stays attached.
+	// shared makes an exclusive cursor shared, permanently. The current link stays attached.
 	Shared        bool `protobuf:"varint,6,opt,name=shared,proto3" json:"shared,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -444,7 +445,8 @@ func (x *CursorRefusal) GetError() *RequestError {
 	return nil
 }
 
-// CheckLinksRequest asks which subscriptions are in use: they have a link, or a router that may be about to reattach one.
+// CheckLinksRequest asks which subscriptions are in use. A subscription is in use if it has a link, or if a router may be about
+// to reattach a link.
 type CheckLinksRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Checks        []*LinkCheck           `protobuf:"bytes,1,rep,name=checks,proto3" json:"checks,omitempty"`
@@ -493,8 +495,8 @@ func (x *CheckLinksRequest) GetChecks() []*LinkCheck {
 type LinkCheck struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Sub   uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`
-	// If the subscription is not in use, it refuses all generations up to fence from then on. The leader responds once
-	// that is applied.
+	// If the subscription is not in use, the shard refuses all generations up to fence from then on. The leader responds once the
+	// fence is applied.
 	Fence uint64 `protobuf:"varint,2,opt,name=fence,proto3" json:"fence,omitempty"`
 	// router_lost means that the router of an exclusive subscription's latest link has no lease.
 	RouterLost    bool `protobuf:"varint,3,opt,name=router_lost,json=routerLost,proto3" json:"router_lost,omitempty"`
@@ -598,7 +600,7 @@ func (x *CheckLinksResponse) GetInUse() []uint64 {
 	return nil
 }
 
-// StatsRequest requests the statistics of some cursors, or of all if subs is empty.
+// StatsRequest requests the statistics of the cursors in subs, or of all cursors if subs is empty.
 type StatsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Subs          []uint64               `protobuf:"varint,1,rep,packed,name=subs,proto3" json:"subs,omitempty"`
@@ -733,7 +735,7 @@ func (x *BacklogHistoryRequest) GetSub() uint64 {
 	return 0
 }
 
-// BacklogHistoryResponse holds the samples that the leader has taken in this epoch, oldest first.
+// BacklogHistoryResponse holds the samples that the leader has taken in its current period of leadership, oldest first.
 type BacklogHistoryResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Samples       []*BacklogSample       `protobuf:"bytes,1,rep,name=samples,proto3" json:"samples,omitempty"`
@@ -839,14 +841,14 @@ func (x *BacklogSample) GetBytes() uint64 {
 	return 0
 }
 
-// CursorStats describes one cursor. Invariant: stored = acked + dropped + messages.
+// CursorStats describes one cursor. Invariant: enqueued = acknowledged + dropped + superseded + messages.
 type CursorStats struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Sub   uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`
 	// messages and bytes measure the backlog.
 	Messages uint64 `protobuf:"varint,2,opt,name=messages,proto3" json:"messages,omitempty"`
 	Bytes    uint64 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	// oldest_ms is the age of the oldest message in the backlog.
+	// oldest_age_ms is the age of the oldest message in the backlog.
 	OldestAgeMs uint64 `protobuf:"varint,4,opt,name=oldest_age_ms,json=oldestAgeMs,proto3" json:"oldest_age_ms,omitempty"`
 	InFlight    uint64 `protobuf:"varint,5,opt,name=in_flight,json=inFlight,proto3" json:"in_flight,omitempty"`
 	// parked counts the messages that are undeliverable-here and wait for another link.
@@ -856,47 +858,50 @@ type CursorStats struct {
 	Dropped      uint64 `protobuf:"varint,9,opt,name=dropped,proto3" json:"dropped,omitempty"`
 	// causes breaks dropped down by the name of the model.Cause.
 	Causes map[string]uint64 `protobuf:"bytes,10,rep,name=causes,proto3" json:"causes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
-	// superseded counts the messages that last-value has replaced. They are not part of dropped.
+	// superseded counts the messages that last-value has replaced. These messages do not count as dropped.
 	Superseded uint64 `protobuf:"varint,50,opt,name=superseded,proto3" json:"superseded,omitempty"`
 	// unreported counts the dropped messages whose gap the consumer has not acknowledged.
 	Unreported uint64 `protobuf:"varint,11,opt,name=unreported,proto3" json:"unreported,omitempty"`
-	// pinned is the bytes on disk from the cursor's floor on.
+	// pinned_bytes is the size of the feed's stored messages above the cursor's floor, plus the cursor's recoverable messages.
 	PinnedBytes uint64 `protobuf:"varint,12,opt,name=pinned_bytes,json=pinnedBytes,proto3" json:"pinned_bytes,omitempty"`
-	// floor is the position up to which everything is settled, and head that of the topic's newest message.
+	// floor is the seq up to which all messages are settled. last_seq is the seq of the feed's newest message.
 	Floor   uint64 `protobuf:"varint,13,opt,name=floor,proto3" json:"floor,omitempty"`
 	LastSeq uint64 `protobuf:"varint,14,opt,name=last_seq,json=lastSeq,proto3" json:"last_seq,omitempty"`
 	// router is the node that has the link.
 	Router    string `protobuf:"bytes,15,opt,name=router,proto3" json:"router,omitempty"`
 	Consumers uint64 `protobuf:"varint,16,opt,name=consumers,proto3" json:"consumers,omitempty"`
-	// With max-active-consumers, active_routers lists the nodes that have an active link, and standby counts the other links.
+	// With max-active-consumers, active_nodes lists the nodes that have an active link, and standby counts the other links.
 	ActiveNodes []string `protobuf:"bytes,24,rep,name=active_nodes,json=activeNodes,proto3" json:"active_nodes,omitempty"`
 	Standby     uint64   `protobuf:"varint,25,opt,name=standby,proto3" json:"standby,omitempty"`
 	// stalls is empty if messages are flowing.
 	Stalls []*Stall `protobuf:"bytes,17,rep,name=stalls,proto3" json:"stalls,omitempty"`
-	// If suspend_cause is set, the subscription has stored nothing since suspended_at. skipped counts those messages,
-	// and is part of dropped.
+	// If suspend_cause is set, the subscription has stored nothing since suspended_at. dropped_while_suspended counts the
+	// messages since then, and is part of dropped.
 	SuspendCause          string `protobuf:"bytes,18,opt,name=suspend_cause,json=suspendCause,proto3" json:"suspend_cause,omitempty"`
 	SuspendedAt           int64  `protobuf:"varint,19,opt,name=suspended_at,json=suspendedAt,proto3" json:"suspended_at,omitempty"`
 	DroppedWhileSuspended uint64 `protobuf:"varint,20,opt,name=dropped_while_suspended,json=droppedWhileSuspended,proto3" json:"dropped_while_suspended,omitempty"`
-	// lost is the part of dropped that backlog limits caused, starting at lost_since.
+	// limit_drops is the part of dropped that backlog limits caused. limit_drops_since is the time of the first limit drop.
 	LimitDrops      *Amount `protobuf:"bytes,21,opt,name=limit_drops,json=limitDrops,proto3" json:"limit_drops,omitempty"`
 	LimitDropsSince int64   `protobuf:"varint,22,opt,name=limit_drops_since,json=limitDropsSince,proto3" json:"limit_drops_since,omitempty"`
 	// forecast is absent until the leader has enough samples.
 	Forecast *Forecast `protobuf:"bytes,23,opt,name=forecast,proto3" json:"forecast,omitempty"`
-	// seeks is the cursor's generation. A seek restarts stored, acked and dropped.
+	// seeks is the number of seeks, which serves as the cursor's generation. A seek restarts enqueued, acknowledged, dropped and
+	// superseded.
 	Seeks uint64 `protobuf:"varint,26,opt,name=seeks,proto3" json:"seeks,omitempty"`
 	// unknown_gap is the name of the model.Cause of an unacknowledged gap of unknown size, or empty.
 	UnknownGap string `protobuf:"bytes,27,opt,name=unknown_gap,json=unknownGap,proto3" json:"unknown_gap,omitempty"`
-	// disk_limit is the size at which a shortage of disk space holds the backlog, or 0.
+	// disk_limit is the size in bytes to which the backlog is limited because of low disk space, or 0.
 	DiskLimit uint64 `protobuf:"varint,40,opt,name=disk_limit,json=diskLimit,proto3" json:"disk_limit,omitempty"`
 	// volume is the size of the members' volumes in bytes, or 0 if it is unknown.
 	Volume uint64 `protobuf:"varint,41,opt,name=volume,proto3" json:"volume,omitempty"`
-	// stored_addresses is set while messages from before an edit may be readable. It covers their addresses.
+	// stored_addresses is set while messages from before an edit may still be readable, and covers the addresses of those
+	// messages.
 	StoredAddresses string `protobuf:"bytes,52,opt,name=stored_addresses,json=storedAddresses,proto3" json:"stored_addresses,omitempty"`
-	// recoverable measures the dropped messages that can be redelivered, and redelivered counts those that ever were.
+	// recoverable measures the dropped messages that can be redelivered. redelivered counts the messages that have ever been
+	// redelivered.
 	Recoverable *Amount `protobuf:"bytes,42,opt,name=recoverable,proto3" json:"recoverable,omitempty"`
 	Redelivered uint64  `protobuf:"varint,43,opt,name=redelivered,proto3" json:"redelivered,omitempty"`
-	// dropped_from and dropped_through bound the seqs in the drop log. They are 0 if it is empty.
+	// dropped_from and dropped_through bound the seqs in the drop log. Both are 0 if the log is empty.
 	DroppedFrom    uint64 `protobuf:"varint,44,opt,name=dropped_from,json=droppedFrom,proto3" json:"dropped_from,omitempty"`
 	DroppedThrough uint64 `protobuf:"varint,45,opt,name=dropped_through,json=droppedThrough,proto3" json:"dropped_through,omitempty"`
 	// forwarded means that a forwarding rule, of this cluster or another, has attached to the subscription.
@@ -1240,8 +1245,8 @@ func (x *Amount) GetBytes() uint64 {
 	return 0
 }
 
-// Stall is a reason why messages do not flow to a consumer or from its publishers. The rpc.Stall* constants list the
-// reasons and the fields that each one uses.
+// Stall is a reason why messages do not flow to a subscription's consumer or from its publishers. The rpc.Stall* constants list
+// the reasons, and the fields that each reason uses.
 type Stall struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Reason string                 `protobuf:"bytes,1,opt,name=reason,proto3" json:"reason,omitempty"`
@@ -1249,13 +1254,13 @@ type Stall struct {
 	Since  int64                  `protobuf:"varint,3,opt,name=since,proto3" json:"since,omitempty"`
 	// until may be rpc.UntilResumed.
 	Until int64 `protobuf:"varint,4,opt,name=until,proto3" json:"until,omitempty"`
-	// count is a number of messages or of failed deliveries, and limit the bound that it has reached.
+	// count is a number of messages or of failed deliveries, and limit is the bound that count has reached.
 	Count uint64 `protobuf:"varint,5,opt,name=count,proto3" json:"count,omitempty"`
 	Limit uint64 `protobuf:"varint,6,opt,name=limit,proto3" json:"limit,omitempty"`
-	// size is that of message seq, in bytes.
+	// size is the size of message seq, in bytes.
 	Size   uint64 `protobuf:"varint,7,opt,name=size,proto3" json:"size,omitempty"`
 	Detail string `protobuf:"bytes,8,opt,name=detail,proto3" json:"detail,omitempty"`
-	// router has message seq, if that is in flight on a shared subscription.
+	// router is the node that holds message seq, if the message is in flight on a shared subscription.
 	Router        string `protobuf:"bytes,9,opt,name=router,proto3" json:"router,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1354,7 +1359,7 @@ func (x *Stall) GetRouter() string {
 	return ""
 }
 
-// Forecast has a backlog's recent rates, and the time until it reaches a limit at those rates.
+// Forecast has a backlog's recent rates, and the time until the backlog reaches a limit at those rates.
 type Forecast struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// window_ms is the period over which the rates were measured.
@@ -1362,7 +1367,7 @@ type Forecast struct {
 	// in is the publish rate, and out the rate at which messages were settled or expired.
 	In  *Rate `protobuf:"bytes,2,opt,name=in,proto3" json:"in,omitempty"`
 	Out *Rate `protobuf:"bytes,3,opt,name=out,proto3" json:"out,omitempty"`
-	// limit names the limit that will be reached first, in remaining_ms. It is empty if none will.
+	// limit names the limit that will be reached first, after time_to_limit_ms. It is empty if no limit will be reached.
 	Limit         string `protobuf:"bytes,4,opt,name=limit,proto3" json:"limit,omitempty"`
 	TimeToLimitMs uint64 `protobuf:"varint,5,opt,name=time_to_limit_ms,json=timeToLimitMs,proto3" json:"time_to_limit_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1487,7 +1492,7 @@ func (x *Rate) GetBytes() float64 {
 	return 0
 }
 
-// DryRunLimitsRequest requests what subscriptions would drop immediately under other limits.
+// DryRunLimitsRequest asks what subscriptions would drop immediately if they had the given limits.
 type DryRunLimitsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Limits        []*CursorLimits        `protobuf:"bytes,1,rep,name=limits,proto3" json:"limits,omitempty"`
@@ -1532,8 +1537,8 @@ func (x *DryRunLimitsRequest) GetLimits() []*CursorLimits {
 	return nil
 }
 
-// DryRunLimitsResponse covers a prefix of the request, of at least one entry. The leader stops when its time budget is
-// spent, and the caller requests the remainder.
+// DryRunLimitsResponse has the results for a prefix of the request, with at least one entry. The leader stops when its time
+// budget is used up, and the caller then requests the remainder.
 type DryRunLimitsResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Results       []*DryRunResult        `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
@@ -1578,7 +1583,7 @@ func (x *DryRunLimitsResponse) GetResults() []*DryRunResult {
 	return nil
 }
 
-// DryRunResult is what one subscription would drop. It is empty if the shard has no cursor of it.
+// DryRunResult is what one subscription would drop. It is empty if the subscription has no cursor in the shard.
 type DryRunResult struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Messages uint64                 `protobuf:"varint,1,opt,name=messages,proto3" json:"messages,omitempty"`
@@ -1632,16 +1637,16 @@ func (x *DryRunResult) GetCauses() map[string]*Amount {
 	return nil
 }
 
-// BrowseRequest reads a page of a queue's messages for a client that browses it, or a chunk of a large one.
+// BrowseRequest reads a page of a queue's messages, or a chunk of a large message, for a client that browses the queue.
 type BrowseRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Sub   uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`
-	// address is that of the queue. The request fails unless sub is that queue.
+	// address is the queue's address. The request fails unless sub is that queue.
 	Address string `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
 	// from is the first position to read, and count the most messages to return.
 	From  uint64 `protobuf:"varint,3,opt,name=from,proto3" json:"from,omitempty"`
 	Count uint32 `protobuf:"varint,4,opt,name=count,proto3" json:"count,omitempty"`
-	// tail asks for the tail of message from instead, starting at offset.
+	// tail asks for the tail of the message at from, starting at offset, instead of a page.
 	Tail          bool   `protobuf:"varint,5,opt,name=tail,proto3" json:"tail,omitempty"`
 	Offset        uint64 `protobuf:"varint,6,opt,name=offset,proto3" json:"offset,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1724,7 +1729,7 @@ func (x *BrowseRequest) GetOffset() uint64 {
 type BrowseResponse struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Messages []*BrowsedMessage      `protobuf:"bytes,1,rep,name=messages,proto3" json:"messages,omitempty"`
-	// next is where the next page starts. at_end means that it would be empty now.
+	// next is where the next page starts. at_end means that the next page would currently be empty.
 	Next  uint64 `protobuf:"varint,2,opt,name=next,proto3" json:"next,omitempty"`
 	AtEnd bool   `protobuf:"varint,3,opt,name=at_end,json=atEnd,proto3" json:"at_end,omitempty"`
 	// chunk is a part of the tail. It is empty if the message has been deleted.
@@ -1791,7 +1796,7 @@ func (x *BrowseResponse) GetChunk() []byte {
 	return nil
 }
 
-// BrowsedMessage is a message of a queue. Its fields are those of rpc.Deliver.
+// BrowsedMessage is a message of a queue. The fields are as in rpc.Deliver.
 type BrowsedMessage struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Seq           uint64                 `protobuf:"varint,1,opt,name=seq,proto3" json:"seq,omitempty"`
@@ -1892,13 +1897,14 @@ type PeekRequest struct {
 	From uint64 `protobuf:"varint,2,opt,name=from,proto3" json:"from,omitempty"`
 	// count is at most rpc.MaxPeekMessages.
 	Count uint32 `protobuf:"varint,3,opt,name=count,proto3" json:"count,omitempty"`
-	// whole asks for payloads that are not truncated. The page then ends after about rpc.WholePeekBytes, possibly within a
-	// message. offset is how many bytes to skip of the message at from.
+	// whole asks for untruncated payloads. The page then ends after about rpc.WholePeekBytes, possibly within a message. offset
+	// is the number of bytes to skip in the message at from.
 	Whole  bool   `protobuf:"varint,4,opt,name=whole,proto3" json:"whole,omitempty"`
 	Offset uint64 `protobuf:"varint,5,opt,name=offset,proto3" json:"offset,omitempty"`
 	// selector, if not empty, asks only for the messages that match. A page may then be empty without being the last.
 	Selector string `protobuf:"bytes,6,opt,name=selector,proto3" json:"selector,omitempty"`
-	// dropped, if present, asks for kept messages instead of the backlog. A page may then be empty without being the last.
+	// dropped, if present, asks for the recoverable messages instead of the backlog. A page may then be empty without being the
+	// last.
 	Dropped *DropFilter `protobuf:"bytes,7,opt,name=dropped,proto3" json:"dropped,omitempty"`
 	// dropped_by, if not empty, asks only for the dead letters of the subscription or queue with this name.
 	DroppedBy     string `protobuf:"bytes,8,opt,name=dropped_by,json=droppedBy,proto3" json:"dropped_by,omitempty"`
@@ -2063,7 +2069,7 @@ type PeekedMessage struct {
 	Time int64 `protobuf:"varint,2,opt,name=time,proto3" json:"time,omitempty"`
 	// expires is 0 if the message never expires.
 	Expires int64 `protobuf:"varint,3,opt,name=expires,proto3" json:"expires,omitempty"`
-	// size is that of the encoded message, and payload has its first rpc.MaxPeekBytes; see also PeekRequest.whole.
+	// size is the size of the encoded message, and payload has the first rpc.MaxPeekBytes; see also PeekRequest.whole.
 	Size    uint64 `protobuf:"varint,4,opt,name=size,proto3" json:"size,omitempty"`
 	Payload []byte `protobuf:"bytes,5,opt,name=payload,proto3" json:"payload,omitempty"`
 	// state is one of the rpc.Message* constants.
@@ -2078,7 +2084,8 @@ type PeekedMessage struct {
 	Cause string `protobuf:"bytes,10,opt,name=cause,proto3" json:"cause,omitempty"`
 	// copy_of is the seq of the original, if the message is a redelivered copy.
 	CopyOf uint64 `protobuf:"varint,11,opt,name=copy_of,json=copyOf,proto3" json:"copy_of,omitempty"`
-	// annotations is the section message-annotations, which a truncated payload may not let a reader find.
+	// annotations is the message-annotations section. It is sent separately, because a truncated payload may not contain the
+	// whole section. annotations is empty with PeekRequest.whole, or if the section exceeds rpc.MaxPeekBytes.
 	Annotations   []byte `protobuf:"bytes,12,opt,name=annotations,proto3" json:"annotations,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2198,16 +2205,17 @@ func (x *PeekedMessage) GetAnnotations() []byte {
 	return nil
 }
 
-// DropMessagesRequest drops the message at seq, or all messages up to and including through. The leader responds once
-// that is applied.
+// DropMessagesRequest drops the message at seq, or all messages up to and including through. The leader responds once the drop
+// is applied.
 type DropMessagesRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Sub     uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`
 	Seq     uint64                 `protobuf:"varint,2,opt,name=seq,proto3" json:"seq,omitempty"`
 	Through uint64                 `protobuf:"varint,3,opt,name=through,proto3" json:"through,omitempty"`
-	// erase means that the messages are neither kept nor dead-lettered. It also applies to those that were dropped earlier.
+	// erase means that the messages neither stay recoverable nor are dead-lettered. erase also applies to messages that were
+	// dropped earlier.
 	Erase bool `protobuf:"varint,4,opt,name=erase,proto3" json:"erase,omitempty"`
-	// spare_in_flight keeps the messages up to through that a consumer may hold.
+	// spare_in_flight applies to a drop with through. The messages that a consumer may hold then stay in the backlog.
 	SpareInFlight bool `protobuf:"varint,5,opt,name=spare_in_flight,json=spareInFlight,proto3" json:"spare_in_flight,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2281,13 +2289,15 @@ func (x *DropMessagesRequest) GetSpareInFlight() bool {
 // DropMessagesResponse responds to DropMessagesRequest.
 type DropMessagesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// total counts all messages that operators have ever dropped. A retried request could not report its own share.
+	// dropped_by_operator counts all messages that operators have dropped since the subscription was created, or since the last
+	// seek. The response has a running total because, after a retry, the leader cannot tell how many messages this request
+	// dropped.
 	DroppedByOperator uint64 `protobuf:"varint,1,opt,name=dropped_by_operator,json=droppedByOperator,proto3" json:"dropped_by_operator,omitempty"`
-	// gone means that seq was not in the backlog.
+	// not_found means that seq was not in the backlog.
 	NotFound bool `protobuf:"varint,2,opt,name=not_found,json=notFound,proto3" json:"not_found,omitempty"`
 	// dead_letter_address is where seq was moved, if anywhere.
 	DeadLetterAddress string `protobuf:"bytes,3,opt,name=dead_letter_address,json=deadLetterAddress,proto3" json:"dead_letter_address,omitempty"`
-	// erased counts the messages that were dropped earlier, and are no longer kept. A retry reports 0.
+	// erased counts the messages that were dropped earlier, and that this request has made unrecoverable. A retry reports 0.
 	Erased        uint64 `protobuf:"varint,4,opt,name=erased,proto3" json:"erased,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2351,8 +2361,8 @@ func (x *DropMessagesResponse) GetErased() uint64 {
 	return 0
 }
 
-// DryRunDropRequest requests what a DropMessagesRequest would drop. It is a separate request rather than a flag, which a
-// leader that did not know it would ignore.
+// DryRunDropRequest asks what a DropMessagesRequest would drop. The dry run is a separate request rather than a flag, because a
+// leader that did not know the flag would ignore it and drop the messages.
 type DryRunDropRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Drop          *DropMessagesRequest   `protobuf:"bytes,1,opt,name=drop,proto3" json:"drop,omitempty"`
@@ -2402,13 +2412,13 @@ type DryRunDropResponse struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Messages uint64                 `protobuf:"varint,1,opt,name=messages,proto3" json:"messages,omitempty"`
 	Bytes    uint64                 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	// in_flight is the part of messages that a consumer has.
+	// in_flight is how many of the messages a consumer holds.
 	InFlight uint64 `protobuf:"varint,3,opt,name=in_flight,json=inFlight,proto3" json:"in_flight,omitempty"`
-	// gone means that seq is not in the backlog.
+	// not_found means that seq is not in the backlog.
 	NotFound bool `protobuf:"varint,4,opt,name=not_found,json=notFound,proto3" json:"not_found,omitempty"`
 	// dead_letter_address is where seq would be moved, if anywhere.
 	DeadLetterAddress string `protobuf:"bytes,5,opt,name=dead_letter_address,json=deadLetterAddress,proto3" json:"dead_letter_address,omitempty"`
-	// erased counts the messages that were dropped earlier, and would no longer be kept.
+	// erased counts the messages that were dropped earlier, and that would become unrecoverable.
 	Erased        uint64 `protobuf:"varint,6,opt,name=erased,proto3" json:"erased,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2486,7 +2496,8 @@ func (x *DryRunDropResponse) GetErased() uint64 {
 	return 0
 }
 
-// PauseRequest pauses delivery, or resumes it if neither for nor until is set. The leader responds once that is applied.
+// PauseRequest pauses delivery, or resumes delivery if neither for nor until is set. The leader responds once the change is
+// applied.
 type PauseRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Sub   uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`
@@ -2550,7 +2561,8 @@ func (x *PauseRequest) GetUntil() int64 {
 }
 
 // RebindRequest changes the address or the selector of a cursor, for later messages. The leader responds, without a body, once
-// that is applied. It may have to copy the index of the backlog first. That continues even if the caller times out.
+// the change is applied. The leader may first have to copy the backlog's index, and continues copying even if the caller times
+// out.
 type RebindRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Sub   uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`
@@ -2558,7 +2570,7 @@ type RebindRequest struct {
 	Address    string `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
 	Selector   string `protobuf:"bytes,3,opt,name=selector,proto3" json:"selector,omitempty"`
 	Definition []byte `protobuf:"bytes,4,opt,name=definition,proto3" json:"definition,omitempty"`
-	// version orders the requests. Unless it exceeds that of the last one, the request succeeds and changes nothing.
+	// version orders the requests. Unless version exceeds the last applied version, the request succeeds and changes nothing.
 	Version       uint64 `protobuf:"varint,5,opt,name=version,proto3" json:"version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2629,7 +2641,7 @@ func (x *RebindRequest) GetVersion() uint64 {
 	return 0
 }
 
-// SeekRequest moves a cursor. The leader responds once that is applied.
+// SeekRequest moves a cursor. The leader responds once the seek is applied.
 type SeekRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Sub   uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`
@@ -2640,7 +2652,7 @@ type SeekRequest struct {
 	// The request is refused unless seeks equals CursorStats.seeks.
 	Seeks  uint64 `protobuf:"varint,4,opt,name=seeks,proto3" json:"seeks,omitempty"`
 	DryRun bool   `protobuf:"varint,5,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
-	// If adjust is set, a position is not refused because the history lacks messages since then.
+	// If adjust is set, the leader accepts the position even if the history lacks some of the messages since that position.
 	Adjust        bool `protobuf:"varint,6,opt,name=adjust,proto3" json:"adjust,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2721,12 +2733,12 @@ func (x *SeekRequest) GetAdjust() bool {
 // SeekResponse responds to SeekRequest. The response to a retry has only backlog and skipped.
 type SeekResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// backlog is the new backlog, and replayed the part of it that was not in the old one.
+	// backlog is the new backlog. replayed is the part of the new backlog that was not in the old backlog.
 	Backlog  *Amount `protobuf:"bytes,1,opt,name=backlog,proto3" json:"backlog,omitempty"`
 	Replayed *Amount `protobuf:"bytes,2,opt,name=replayed,proto3" json:"replayed,omitempty"`
 	// skipped is the part of the old backlog that is dropped.
 	Skipped *Amount `protobuf:"bytes,3,opt,name=skipped,proto3" json:"skipped,omitempty"`
-	// The first message of the new backlog, if any.
+	// The seq of the new backlog's first message, if any, and the time when that message was stored.
 	FirstSeq      uint64 `protobuf:"varint,4,opt,name=first_seq,json=firstSeq,proto3" json:"first_seq,omitempty"`
 	FirstStored   int64  `protobuf:"varint,5,opt,name=first_stored,json=firstStored,proto3" json:"first_stored,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2798,7 +2810,7 @@ func (x *SeekResponse) GetFirstStored() int64 {
 	return 0
 }
 
-// RequeueRequest returns dead letters to their original subscriptions. The leader responds once they are stored there.
+// RequeueRequest returns dead letters to their original subscriptions. The leader responds once the messages are stored there.
 type RequeueRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// sub is the dead-letter queue.
@@ -2815,7 +2827,7 @@ type RequeueRequest struct {
 	// If check_origins is set, a dead letter fails unless its original address matches one of the patterns in origins.
 	CheckOrigins bool     `protobuf:"varint,7,opt,name=check_origins,json=checkOrigins,proto3" json:"check_origins,omitempty"`
 	Origins      []string `protobuf:"bytes,8,rep,name=origins,proto3" json:"origins,omitempty"`
-	// If selector is set, only the dead letters that match it are requeued.
+	// If selector is set, only the matching dead letters are requeued.
 	Selector      string `protobuf:"bytes,9,opt,name=selector,proto3" json:"selector,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2918,7 +2930,7 @@ func (x *RequeueRequest) GetSelector() string {
 type RequeueResponse struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Requeued uint64                 `protobuf:"varint,1,opt,name=requeued,proto3" json:"requeued,omitempty"`
-	// busy counts the messages that were skipped because a consumer has them.
+	// busy counts the messages that were skipped because they are in flight.
 	Busy   uint64            `protobuf:"varint,2,opt,name=busy,proto3" json:"busy,omitempty"`
 	Failed []*RequeueFailure `protobuf:"bytes,3,rep,name=failed,proto3" json:"failed,omitempty"`
 	// next is the position to continue from, or 0 at the end.
@@ -2990,7 +3002,7 @@ type RequeueFailure struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Seq   uint64                 `protobuf:"varint,1,opt,name=seq,proto3" json:"seq,omitempty"`
 	Error string                 `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"`
-	// denied means that its original address is not among RequeueRequest.origins.
+	// denied means that the dead letter's original address is not among RequeueRequest.origins.
 	Denied        bool `protobuf:"varint,3,opt,name=denied,proto3" json:"denied,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3047,8 +3059,8 @@ func (x *RequeueFailure) GetDenied() bool {
 	return false
 }
 
-// DiskSurveyRequest asks a member, which need not lead, how the backlogs on its volume compare. The result is a
-// DiskSurveyResponse, or none if the member cannot tell.
+// DiskSurveyRequest asks a member, which need not be a leader, to compare the sizes of the backlogs on the member's volume. The
+// result is a DiskSurveyResponse, or no result if the member cannot make the comparison.
 type DiskSurveyRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -3087,11 +3099,12 @@ func (*DiskSurveyRequest) Descriptor() ([]byte, []int) {
 
 type DiskSurveyResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// threshold is the size in bytes from which a backlog must stop growing, or 0 if none must.
+	// threshold is the size in bytes from which a backlog must stop growing, or 0 if all backlogs may grow.
 	Threshold uint64 `protobuf:"varint,1,opt,name=threshold,proto3" json:"threshold,omitempty"`
-	// reclaiming means that space is about to return, and that threshold is not set.
+	// reclaiming means that disk space is about to be freed. threshold is then not set.
 	Reclaiming bool `protobuf:"varint,2,opt,name=reclaiming,proto3" json:"reclaiming,omitempty"`
-	// user, if set, stores most of the bytes. Once the disks are nearly low, it may fill each backlog up to backlog_bytes.
+	// user, if set, is the user who stores most of the bytes. Once disk space is nearly low, that user may fill a backlog that
+	// has no disk limit only up to backlog_bytes.
 	User          string `protobuf:"bytes,3,opt,name=user,proto3" json:"user,omitempty"`
 	BacklogBytes  uint64 `protobuf:"varint,4,opt,name=backlog_bytes,json=backlogBytes,proto3" json:"backlog_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields

@@ -31,19 +31,20 @@ type Identity struct {
 	LinkName    string                 `protobuf:"bytes,3,opt,name=link_name,json=linkName,proto3" json:"link_name,omitempty"`
 	// If name is set, container_id and link_name only describe the requesting link.
 	Name string `protobuf:"bytes,4,opt,name=name,proto3" json:"name,omitempty"`
-	// queue marks the operator-owned subscription that backs the queue at address `name`. Clients cannot reach it by name.
+	// queue marks the operator-owned subscription that backs a queue; name is then the queue's address. Clients cannot attach to
+	// this subscription by name.
 	Queue bool `protobuf:"varint,5,opt,name=queue,proto3" json:"queue,omitempty"`
-	// shared marks a subscription, other than a queue, for whose messages several links compete. volatile marks any
-	// subscription that ends with its last link. They do not distinguish two subscriptions of the same name.
+	// shared marks a subscription, other than a queue, for whose messages several links compete. volatile marks any subscription
+	// that ends when the last link ends. Neither flag distinguishes two subscriptions with the same name.
 	Shared   bool `protobuf:"varint,6,opt,name=shared,proto3" json:"shared,omitempty"`
 	Volatile bool `protobuf:"varint,7,opt,name=volatile,proto3" json:"volatile,omitempty"`
-	// named_by_link means that name comes from the name of a link with the capability "global", as in JMS, and not from
-	// an operator or posthouse:subscription. It does not distinguish two subscriptions either.
+	// named_by_link means that name comes from the name of a link with the capability "global", as in JMS, and not from an
+	// operator or posthouse:subscription. This flag does not distinguish two subscriptions either.
 	NamedByLink bool `protobuf:"varint,8,opt,name=named_by_link,json=namedByLink,proto3" json:"named_by_link,omitempty"`
 	// bound marks a shared subscription that has taken over the name of a queue, because a client has bound the queue to an
-	// exchange. Like a queue, it is identified by its name alone. It needs feature level 2.
+	// exchange. Like a queue, a bound queue is identified by name alone. Needs feature level 2.
 	Bound bool `protobuf:"varint,9,opt,name=bound,proto3" json:"bound,omitempty"`
-	// claim is set for an exclusive queue, bound or not. It needs feature level 2.
+	// claim is set for an exclusive queue, whether bound or not. Needs feature level 2.
 	Claim         *QueueClaim `protobuf:"bytes,10,opt,name=claim,proto3" json:"claim,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -220,7 +221,7 @@ type Terminus struct {
 	ExpiryPolicy string `protobuf:"bytes,2,opt,name=expiry_policy,json=expiryPolicy,proto3" json:"expiry_policy,omitempty"`
 	// timeout is in seconds.
 	Timeout uint32 `protobuf:"varint,3,opt,name=timeout,proto3" json:"timeout,omitempty"`
-	// capabilities lists the source capabilities that were honoured.
+	// capabilities lists the source capabilities that were honored.
 	Capabilities  []string `protobuf:"bytes,4,rep,name=capabilities,proto3" json:"capabilities,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -284,12 +285,13 @@ func (x *Terminus) GetCapabilities() []string {
 	return nil
 }
 
-// PartitionLoss is the wire form of rpc.PartitionLoss.
+// PartitionLoss counts the messages that bypassed a subscription because partitioned routers did not know of the subscription
+// yet. It is the wire form of rpc.PartitionLoss.
 type PartitionLoss struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// at_most is an upper bound on the messages that bypassed the subscription, from the routers that have reported.
 	AtMost uint64 `protobuf:"varint,1,opt,name=at_most,json=atMost,proto3" json:"at_most,omitempty"`
-	// unknown is the number of routers that have not reported.
+	// pending_nodes is the number of routers that have not reported.
 	PendingNodes  uint64 `protobuf:"varint,2,opt,name=pending_nodes,json=pendingNodes,proto3" json:"pending_nodes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -80,8 +80,8 @@ type ShardEndTransaction_Action int32
 const (
 	// Delete the prepared part.
 	ShardEndTransaction_ABORT ShardEndTransaction_Action = 0
-	// At the decider: refuse to commit this transaction, and all earlier ones of its stream, from now on. Decisions that
-	// are already recorded remain.
+	// At the decider: from now on, refuse to commit this transaction and all earlier transactions of the same stream. Decisions
+	// that are already recorded remain.
 	ShardEndTransaction_FENCE ShardEndTransaction_Action = 1
 	// At the decider: delete the decision, which all participants have applied.
 	ShardEndTransaction_FORGET ShardEndTransaction_Action = 2
@@ -202,7 +202,7 @@ func (x *TransactionID) GetNumber() uint64 {
 // TransactionPart is one shard's share of a transaction (client to leader). It is the payload of an rpc.PublishItem.
 type TransactionPart struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// id is absent if the transaction has no other part. A shard prepares the part unless it is the decider.
+	// id is absent if the transaction has no other part. If id is present, every shard other than the decider prepares its part.
 	Id *TransactionID `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	// participants lists, for the decider, the shards that have prepared their parts.
 	Participants []uint32 `protobuf:"varint,2,rep,packed,name=participants,proto3" json:"participants,omitempty"`
@@ -210,7 +210,7 @@ type TransactionPart struct {
 	Publishes []byte `protobuf:"bytes,3,opt,name=publishes,proto3" json:"publishes,omitempty"`
 	// outcomes is sorted by subscription and seq.
 	Outcomes []*TransactionOutcome `protobuf:"bytes,4,rep,name=outcomes,proto3" json:"outcomes,omitempty"`
-	// upload_stream is the publish stream in which the uploads of the publishes were numbered, or 0 if there are none.
+	// upload_stream is the publish stream in which the uploads of the publishes were numbered, or 0 if the part has no uploads.
 	UploadStream  uint64 `protobuf:"varint,5,opt,name=upload_stream,json=uploadStream,proto3" json:"upload_stream,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -281,7 +281,7 @@ func (x *TransactionPart) GetUploadStream() uint64 {
 	return 0
 }
 
-// TransactionOutcome accepts or rejects a delivery. The fields are those of rpc.Outcome and rpc.OutcomeItem.
+// TransactionOutcome accepts or rejects a delivery. The fields are as in rpc.Outcome and rpc.OutcomeItem.
 type TransactionOutcome struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Sub           uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`
@@ -366,8 +366,8 @@ func (x *TransactionOutcome) GetEncoded() []byte {
 	return nil
 }
 
-// TransactionFragment carries the start of a TransactionPart that is too large for one packet (client to leader). The
-// next rpc.PublishItem has the remainder. There may be several.
+// TransactionFragment carries a piece of a TransactionPart that is too large for one packet (client to leader). A part may have
+// several fragments. The next rpc.PublishItem carries the remainder.
 type TransactionFragment struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Data          []byte                 `protobuf:"bytes,1,opt,name=data,proto3" json:"data,omitempty"`
@@ -465,7 +465,7 @@ func (x *FinishTransactionRequest) GetCommit() bool {
 	return false
 }
 
-// ResolveTransactionRequest asks the decider for its decision. If it has none, it aborts the transaction.
+// ResolveTransactionRequest asks the decider for the decision. If no decision is recorded, the decider aborts the transaction.
 type ResolveTransactionRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            *TransactionID         `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -655,7 +655,7 @@ type ShardSettlement struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Sub   uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`
 	Seq   uint64                 `protobuf:"varint,2,opt,name=seq,proto3" json:"seq,omitempty"`
-	// The topic's totals including the message, and what the message adds to the bytes.
+	// messages and bytes are the feed's totals up to and including the message. size is the message's own contribution to bytes.
 	Messages uint64 `protobuf:"varint,3,opt,name=messages,proto3" json:"messages,omitempty"`
 	Bytes    uint64 `protobuf:"varint,4,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	Size     uint64 `protobuf:"varint,5,opt,name=size,proto3" json:"size,omitempty"`
@@ -753,13 +753,13 @@ func (x *ShardSettlement) GetAnnotations() []byte {
 	return nil
 }
 
-// ShardReservation is what the publishes of a prepared part would add to a topic.
+// ShardReservation is the amount that the publishes of a prepared part would add to a feed.
 type ShardReservation struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Feed     uint64                 `protobuf:"varint,1,opt,name=feed,proto3" json:"feed,omitempty"`
 	Messages uint64                 `protobuf:"varint,2,opt,name=messages,proto3" json:"messages,omitempty"`
 	Bytes    uint64                 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	// publishes has the indexes of the part's publishes that the topic selects, if it has a selector or a pattern.
+	// If the feed has a selector or a pattern, publishes has the indexes of the part's publishes that match.
 	Publishes     []uint32 `protobuf:"varint,4,rep,packed,name=publishes,proto3" json:"publishes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -880,13 +880,13 @@ func (x *ShardEndTransaction) GetId() *TransactionID {
 type ShardPreparedRecord struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	Transaction *ShardTransaction      `protobuf:"bytes,1,opt,name=transaction,proto3" json:"transaction,omitempty"`
-	// The size of its payload, which is stored as part records.
+	// The size of the payload, which is stored as part records.
 	PayloadBytes uint64 `protobuf:"varint,2,opt,name=payload_bytes,json=payloadBytes,proto3" json:"payload_bytes,omitempty"`
-	// The time of the entry that prepared it.
+	// The time of the entry that prepared the part.
 	Time int64 `protobuf:"varint,3,opt,name=time,proto3" json:"time,omitempty"`
-	// The incarnation of its router.
+	// The incarnation of the router that sent the part.
 	Incarnation uint64 `protobuf:"varint,4,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
-	// The uploads that it has taken over, sorted by number.
+	// The uploads that the part has taken over, sorted by number.
 	Uploads       []*ShardPreparedUpload `protobuf:"bytes,5,rep,name=uploads,proto3" json:"uploads,omitempty"`
 	MinVersion    uint32                 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
