@@ -1,20 +1,29 @@
 # Shortcuts for common commands. CI runs .ci/run.
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo dev)
 
-.PHONY: build help test test-e2e lint check soak demo fuzz bench bench-compare bench-scale docs screenshots site
+.PHONY: build help test-short test test-e2e lint check check-container soak demo fuzz bench bench-compare bench-scale docs screenshots site
 build: ## the static binary, ./posthouse
 	CGO_ENABLED=0 go build -trimpath -ldflags '-s -w -X github.com/posthouse/posthouse/cmd/posthouse/internal/cli.Version=$(VERSION)' -o posthouse ./cmd/posthouse
 help: ## list these targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
-test: ## the short tests
+test-short: ## the tests for the edit loop, without the slow ones
+	go test -short ./...
+test: ## the default tests, as in the README
 	go test ./...
-test-e2e: ## the short tests, and the end-to-end tests that need only Go
+test-e2e: ## the default tests, and the end-to-end tests that need only Go
 	go test -tags e2e ./...
 lint: ## golangci-lint and the other static checks
 	bash .ci/run lint
 check: ## the CI gate
 	bash .ci/run
-soak: ## the slow tests, about 4 hours
+# The gate installs packages and creates network namespaces and containers, so it needs root in a privileged container. It works on
+# a copy of the checkout, so that root leaves no files in yours. A volume keeps Go's caches between runs.
+GATE_IMAGE ?= golang:1.26-bookworm
+check-container: ## the CI gate in a Debian 12 container; needs only Docker; STEPS="lint unit" selects steps
+	docker run --rm --init --privileged --shm-size 8g --volume /var/lib/docker --volume "$(CURDIR):/checkout:ro" \
+		--volume posthouse-gate-cache:/cache --env GOCACHE=/cache/build --env GOMODCACHE=/cache/modules $(DOCKER_FLAGS) \
+		$(GATE_IMAGE) sh -c 'cp -R /checkout /src && cd /src && bash .ci/run $(if $(STEPS),install $(STEPS))'
+soak: ## the soak tests, about 4 hours
 	bash .ci/run soak
 demo: ## three nodes, a killed leader, nothing lost
 	go run ./cmd/posthouse demo

@@ -267,6 +267,7 @@ func syncModel(s *storage.Store, st *storage.State, m *model) {
 // The power fails at each crash point, three times in a row. Every operation that returned must survive, and the
 // interrupted one must be atomic.
 func TestPowerLossPreservesCompletedWrites(t *testing.T) {
+	testenv.Slow(t)
 	points := []string{
 		"append.before", "append.written", "append.synced", "term.before", "term.synced", "vote.before", "vote.written", "vote.synced",
 		"truncate.marked", "segment.sealed", "list.before", "list.synced",

@@ -9,6 +9,7 @@ import (
 
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/storagetest"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // The amounts that populate writes: enough for several segments and tables.
@@ -107,6 +108,7 @@ func readAll(s *storage.Store) error {
 
 // A bit flips anywhere in any file. Reads must return the original data or a corruption error.
 func TestFlippedBitsAreNeverServed(t *testing.T) {
+	testenv.Slow(t)
 	fs := storagetest.New()
 	populate(t, fs, "data")
 	classes := []storagetest.Class{
@@ -147,6 +149,7 @@ func TestFlippedBitsAreNeverServed(t *testing.T) {
 // A file is truncated or deleted. Open must name the file and a remedy, or the affected logs must report damage, unless
 // nothing depends on the file.
 func TestTruncatedAndMissingFilesAreDetected(t *testing.T) {
+	testenv.Slow(t)
 	fs := storagetest.New()
 	populate(t, fs, "data")
 	wants := map[storagetest.Class]string{
@@ -196,6 +199,7 @@ func TestTruncatedAndMissingFilesAreDetected(t *testing.T) {
 
 // Pebble would treat a damaged manifest as a shorter one and delete the newer tables. Open must fail before that.
 func TestDamagedManifestDeletesNoTables(t *testing.T) {
+	testenv.Slow(t)
 	fs := storagetest.New()
 	populate(t, fs, "data")
 	for class, db := range map[storagetest.Class]string{storagetest.StateTable: "data/state"} {
@@ -361,6 +365,7 @@ func TestUnreadableTailWatermarkIsLogged(t *testing.T) {
 
 // No crash makes an intact log look damaged, even while its tail is repeatedly truncated and replaced.
 func TestIntactLogNeverReportsDamage(t *testing.T) {
+	testenv.Slow(t)
 	for _, point := range []string{"truncate.marked", "segment.sealed", "list.before", "list.synced", "append.before", "append.synced"} {
 		for skip := range 8 {
 			fs := storagetest.New()

@@ -67,6 +67,7 @@ func TestEmptyDirectoryIsANewReplica(t *testing.T) {
 
 // After a power loss during initialization, the next Open completes it.
 func TestCreationSurvivesAPowerLoss(t *testing.T) {
+	testenv.Slow(t)
 	for _, point := range []string{"create.state", "create.votes", "create.complete"} {
 		for _, percent := range []int{0, 40, 90} {
 			for seed := range testenv.Seeds(4) {

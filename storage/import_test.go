@@ -13,6 +13,7 @@ import (
 
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/storagetest"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // dump is an exported state of a few MiB.
@@ -72,6 +73,7 @@ func seedState(t testing.TB, s *storage.Store, group uint32) map[string]string {
 // The power fails at each step of an import. The old state is intact before the ingestion, and the new one after it. An
 // interrupted import starts over.
 func TestImportSurvivesAPowerLossAtEveryStep(t *testing.T) {
+	testenv.Slow(t)
 	d := makeDump(t, 4)
 	for _, point := range []string{"import.table", "import.before", "import.ingested", "import.replaced", "import.cleaned"} {
 		for skip := range 3 {
@@ -454,6 +456,7 @@ func TestExportIsIsolatedFromCommits(t *testing.T) {
 
 // Damage to a staged file between two runs is harmless, because the import restarts.
 func TestDamagedStagingRestartsImport(t *testing.T) {
+	testenv.Slow(t)
 	d := makeDump(t, 6)
 	fs := storagetest.New()
 	s := open(t, storagetest.Config(t, fs, "data"))

@@ -4,10 +4,13 @@ import (
 	"fmt"
 	"runtime"
 	"testing"
+
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // TestFootprintIsCloseToMeasuredHeapUsage compares the estimate with measured heap usage, for the shapes that inflate most when decoded.
 func TestFootprintIsCloseToMeasuredHeapUsage(t *testing.T) {
+	testenv.Slow(t)
 	list := func(code ...byte) []byte { // 30,000 copies of one item
 		b, at := beginCompound(nil, fcList8)
 		for range 30_000 {

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 func TestFloodLimiter(t *testing.T) {
@@ -41,6 +42,7 @@ func TestFloodLimiter(t *testing.T) {
 
 // A peer that sends only unproductive frames is throttled and eventually disconnected.
 func TestFloodsOfFramesEndTheConnection(t *testing.T) {
+	testenv.Slow(t)
 	frame := func(channel uint16, p amqp.Performative) []byte {
 		return amqp.AppendFrame(nil, channel, p)
 	}

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // hub streams each incoming message to all outgoing links, and accepts it on the first outcome.
@@ -155,6 +156,7 @@ func (c *consumer) Delivered(r *Receiver, d *Delivery) {
 // TestConcurrentStreamsArriveIntactAndLeakNoMemory fans out messages of all sizes while some peers disconnect, and checks that received messages
 // are intact and that no memory leaks.
 func TestConcurrentStreamsArriveIntactAndLeakNoMemory(t *testing.T) {
+	testenv.Slow(t)
 	for round := range 3 {
 		budget := NewBudget(64 << 20)
 		shared := &hub{mu: &sync.Mutex{}, outs: map[*Sender]bool{}}

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // newPeer starts a second connection in the same bubble. The caller must call end.
@@ -173,6 +174,7 @@ func frameSplits(n int) map[string][]int {
 }
 
 func TestStreamArrivesIntactAtAnyFrameSize(t *testing.T) {
+	testenv.Slow(t)
 	for _, size := range []int{11, 399, 5000, 60_000, 600_000} {
 		payload := make([]byte, size)
 		for i := range payload {

@@ -283,6 +283,7 @@ func TestTopLevelImportsGoOneWay(t *testing.T) {
 }
 
 func TestAndInsideOrHasBrackets(t *testing.T) {
+	testenv.Slow(t)
 	isOperation := func(n ast.Node, op token.Token) bool {
 		binary, ok := n.(*ast.BinaryExpr)
 		return ok && binary.Op == op

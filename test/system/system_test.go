@@ -105,6 +105,7 @@ func save(t *testing.T, name, text string) {
 // inVirtualTime runs f in a bubble. If time stands still there, it saves the log, and ends the process with the stacks of
 // all goroutines. The cause is then a busy loop, or a mutex whose holder waits for something.
 func inVirtualTime(t *testing.T, log *logBuffer, f func(*testing.T)) {
+	testenv.Slow(t) // even the shortest simulation takes seconds
 	var seconds atomic.Int64
 	watching, stop := context.WithCancel(context.Background())
 	defer stop()

@@ -14,6 +14,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/clients"
 	"github.com/posthouse/posthouse/router/internal/peering"
 	. "github.com/posthouse/posthouse/router/internal/routertest"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // wantServed checks that a connection still works.
@@ -133,6 +134,7 @@ func (c freezingConn) Close() error {
 
 // The claims of a silent router end with its idle timeout, before the wait for its close does.
 func TestClientIDOfSilentRouterIsFreed(t *testing.T) {
+	testenv.Slow(t)
 	Simulate(t, func(t *testing.T) {
 		var frozen atomic.Bool
 		done := t.Context()

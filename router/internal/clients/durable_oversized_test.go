@@ -8,10 +8,12 @@ import (
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/router/common/store"
 	. "github.com/posthouse/posthouse/router/internal/routertest"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // An exclusive subscriber gets and settles what precedes an oversized message, and then loses its link.
 func TestG01OversizedMessageEndsAnExclusiveLink(t *testing.T) {
+	testenv.Slow(t)
 	onInteriorAndEdge(t, func(a *amqp.Attach) { a.MaxMessageSize = 100 }, func(t *testing.T, l StoredLink) {
 		l.Deliver("1", fmt.Sprintf("%200d", 2), "3")
 		first, _ := NextFrame[*amqp.Transfer](l.RawConn)

@@ -20,6 +20,7 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 	. "github.com/posthouse/posthouse/router/internal/routertest"
 	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // A stopping node disconnects its edges before closing its store, which would reject their messages.
@@ -361,6 +362,7 @@ func TestEdgeLeavesPartitionedParent(t *testing.T) {
 
 // An edge with a misconfigured uplink logs the cause exactly once.
 func TestEdgeLogsUplinkError(t *testing.T) {
+	testenv.Slow(t)
 	for name, x := range map[string]struct{ port, cluster, want string }{
 		"nothing listening": {"unused", "test", "connection refused"},
 		"client port":       {"clients", "test", "error="},

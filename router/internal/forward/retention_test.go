@@ -12,6 +12,7 @@ import (
 	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/internal/anycast"
 	. "github.com/posthouse/posthouse/router/internal/routertest"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // unchargedHeap returns the live heap of the process, less what the router has charged.
@@ -40,6 +41,7 @@ func publishAndLeave(t *testing.T, r *Router, address string) {
 
 // Whatever a receiver can keep in memory by not taking or not settling messages is either freed or charged.
 func TestG15MessagesKeepNothingUncharged(t *testing.T) {
+	testenv.Slow(t)
 	for name, attack := range map[string]func(*testing.T, *Router){
 		"the publishers of buffered messages": func(t *testing.T, r *Router) {
 			Receiver(t, r, "topic", -1)

@@ -16,6 +16,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward/delivery"
 	. "github.com/posthouse/posthouse/router/internal/routertest"
 	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // Local and remote receivers get the start of a large message before the publisher has sent its end. The publisher gets
@@ -257,6 +258,7 @@ func checkStalledReceiverDelaysOnly(t *testing.T, delayedMessage int, memory int
 
 // A publisher that stalls in the middle of a message is detached, because it blocks its receivers.
 func TestStalledPublisherIsDetached(t *testing.T) {
+	testenv.Slow(t)
 	Simulate(t, func(t *testing.T) {
 		r := Start(t, func(c *router.Config) {
 			c.SubscriberWindow = router.Window{Copies: 1000, Bytes: 16 << 20, Timeout: time.Second}
@@ -418,6 +420,7 @@ func TestConcurrentLargeMessagesDoNotDeadlock(t *testing.T) {
 
 // A subscriber that stops reading its socket blocks its connection's writer. The publisher must go on all the same.
 func TestG09FrozenSubscriberDoesNotBlockALargePublish(t *testing.T) {
+	testenv.Slow(t)
 	Simulate(t, func(t *testing.T) {
 		r := Start(t, func(c *router.Config) {
 			c.SubscriberWindow = router.Window{Copies: 1000, Bytes: 16 << 20, Timeout: time.Second}

@@ -20,6 +20,7 @@ func name(i int) string { return fmt.Sprintf("r%03d", i) }
 
 // In a random network with link changes and restarts, the routers converge quickly, and none gets a message twice.
 func TestG05RandomNetworksConvergeAndDeliverNoDuplicates(t *testing.T) {
+	testenv.Slow(t)
 	defer func(was int) { maxUpdateBytes = was }(maxUpdateBytes)
 	for i, loss := range []float64{0, 0.1, 0, 0.1} {
 		t.Run(fmt.Sprintf("loss %v", loss), func(t *testing.T) {

@@ -11,6 +11,7 @@ import (
 	"github.com/posthouse/posthouse/router/common/store"
 	"github.com/posthouse/posthouse/router/internal/anycast"
 	. "github.com/posthouse/posthouse/router/internal/routertest"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // receiveJob receives one message and leaves it unsettled.
@@ -186,6 +187,7 @@ func TestJobsSurviveConsumerChurn(t *testing.T) {
 // A large message that is still streaming in returns to its origin if no consumer takes it, and reaches the next
 // consumer intact.
 func TestLargeJobReturnsToItsOrigin(t *testing.T) {
+	testenv.Slow(t)
 	Simulate(t, func(t *testing.T) {
 		routers := Start(t, WithJobs(store.Balanced), WithJobs(store.Balanced), WithJobs(store.Balanced))
 		Receiver(t, routers[1], "jobs", -1)

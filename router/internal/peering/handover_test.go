@@ -17,6 +17,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/peering"
 	. "github.com/posthouse/posthouse/router/internal/routertest"
 	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // If the old connection breaks during a handover, waypoint messages still use the new one.
@@ -62,6 +63,7 @@ func TestCopiesDoNotExpireDuringHandover(t *testing.T) {
 
 // Repeated handovers keep only the most recently retired connection open for its unsettled messages.
 func TestRetiredConnectionsDoNotAccumulate(t *testing.T) {
+	testenv.Slow(t)
 	Simulate(t, func(t *testing.T) {
 		var x cable
 		// With end-to-end settlement, a message has no outcome until its consumer settles it.
@@ -87,6 +89,7 @@ func TestRetiredConnectionsDoNotAccumulate(t *testing.T) {
 
 // When a tunnel to a peer breaks, a new tunnel opens without waiting for a hanging dial to the peer's own address.
 func TestHangingDialDoesNotDelayTunnel(t *testing.T) {
+	testenv.Slow(t)
 	for name, dead := range map[string]func(context.Context) (net.Conn, error){
 		"dial hangs": func(ctx context.Context) (net.Conn, error) { <-ctx.Done(); return nil, ctx.Err() },
 		"silence": func(context.Context) (net.Conn, error) {

@@ -19,6 +19,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/peering"
 	. "github.com/posthouse/posthouse/router/internal/routertest"
 	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // A cable stops a node from connecting to node b while it is cut.
@@ -159,6 +160,7 @@ func TestPeerIsReachedThroughThirdNode(t *testing.T) {
 
 // A working tunnel is not abandoned for a direct connection that never answers.
 func TestTunnelSurvivesSilentDirectConnection(t *testing.T) {
+	testenv.Slow(t)
 	Simulate(t, func(t *testing.T) {
 		const idleTimeout = time.Second
 		var cut, mute atomic.Bool

@@ -188,6 +188,7 @@ func TestUnconfiguredPeersAreForgotten(t *testing.T) {
 
 // Two nodes reconnect even if each forgets the other while the connection is being restored.
 func TestPeerReconnectsWhileBeingForgotten(t *testing.T) {
+	testenv.Slow(t)
 	Simulate(t, func(t *testing.T) {
 		routers, cuts := Network(t, 2, line(2), func(c *router.Config) {
 			c.Store = &FakeStore{Release: map[string]bool{"news": true, "to-a": true, "to-b": true}}
@@ -343,6 +344,7 @@ func TestSlowNearConsumerDoesNotHoardJobs(t *testing.T) {
 
 // A saturated 160 kbit/s link loses no messages and does not trip the idle timeout.
 func TestSlowLinkStaysUp(t *testing.T) {
+	testenv.Slow(t)
 	for name, joined := range map[string]func(t *testing.T, change func(*router.Config)) []*Router{
 		"connector": func(t *testing.T, change func(*router.Config)) []*Router {
 			routers, _ := Network(t, 2, line(2), change)

@@ -15,6 +15,7 @@ import (
 	"github.com/posthouse/posthouse/router"
 	"github.com/posthouse/posthouse/router/internal/forward/multicast"
 	. "github.com/posthouse/posthouse/router/internal/routertest"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // latency is an adjustable one-way delay, in nanoseconds.
@@ -186,6 +187,7 @@ func TestG03OrderIsKeptWhenAShorterRouteAppears(t *testing.T) {
 // After a route change, messages queued on a slow route still arrive first, for as long as that route makes progress.
 // High-priority messages do not wait for them.
 func TestG03SlowRouteIsFlushedFirst(t *testing.T) {
+	testenv.Slow(t)
 	Simulate(t, func(t *testing.T) {
 		a, d, join := twoRoutesWith(t, multicast.FlushTimeout, throttle{1000}.wrap)
 		normal, urgent := Receiver(t, d, "news", 10_000), Receiver(t, d, "alarms", 10_000)
@@ -234,6 +236,7 @@ func TestG03SlowRouteIsFlushedFirst(t *testing.T) {
 // If the old route makes no progress, the new one takes over after the flush timeout. Messages that arrive on the old
 // route afterwards are dropped.
 func TestG03OldRouteTimesOut(t *testing.T) {
+	testenv.Slow(t)
 	Simulate(t, func(t *testing.T) {
 		a, d, join, slow := twoRoutes(t, 100*time.Millisecond)
 		r := Receiver(t, d, "news", 10_000)

@@ -20,9 +20,10 @@ var (
 	built   = map[string]string{} // path by build tags
 )
 
-// Binary builds posthouse as it is shipped, with the given build tags, and returns its path. It builds once per test
-// process. All test processes of a checkout share one output file, so that the go command links only once, and each
-// runs its own hard link to it.
+// Binary builds posthouse with the given build tags, and returns its path. It builds once per test process. All test
+// processes of a checkout share one output file, so that the go command links only once, and each runs its own hard link to it.
+//
+// The build inherits CGO_ENABLED, so it reuses the packages that `go test` has compiled. The gate turns cgo off, as a release does.
 //
 // If no tags are given, POSTHOUSE_TEST_BINARY can name a binary to test instead.
 func Binary(t testing.TB, tags ...string) string {
@@ -44,7 +45,6 @@ func Binary(t testing.TB, tags ...string) string {
 	defer lock(t, common+".lock").Close()
 	cmd := exec.Command("go", "build", "-tags", key, "-o", common, "./cmd/posthouse")
 	cmd.Dir = testenv.Root()
-	cmd.Env = append(os.Environ(), "CGO_ENABLED=0")
 	if out, err := cmd.CombinedOutput(); err != nil {
 		t.Fatalf("build posthouse: %v\n%s", err, out)
 	}
@@ -81,9 +81,7 @@ func PreviousBinary(t testing.TB, tags ...string) string {
 		// With -trimpath, the build cache does not depend on the temporary directory.
 		{"go", "-C", source, "build", "-trimpath", "-buildvcs=false", "-tags", list, "-o", path, "./cmd/posthouse"},
 	} {
-		cmd := exec.Command(args[0], args[1:]...)
-		cmd.Env = append(os.Environ(), "CGO_ENABLED=0")
-		if out, err := cmd.CombinedOutput(); err != nil {
+		if out, err := exec.Command(args[0], args[1:]...).CombinedOutput(); err != nil {
 			t.Fatalf("build the previous release: %s: %v\n%s", args[0], err, out)
 		}
 	}

@@ -14,13 +14,13 @@ import (
 )
 
 const (
-	// SoakEnv enables the slow tests when it is set to 1.
+	// SoakEnv enables the soak tests when it is set to 1.
 	SoakEnv = "POSTHOUSE_TEST_SOAK"
 	// SeedEnv is the first seed of every randomized test, as a decimal number. The default is 1.
 	SeedEnv = "POSTHOUSE_TEST_SEED"
 )
 
-// Soak reports whether the slow tests and test cases are enabled. It panics if SoakEnv is not a boolean.
+// Soak reports whether the soak tests and test cases are enabled. It panics if SoakEnv is not a boolean.
 func Soak() bool {
 	text := os.Getenv(SoakEnv)
 	soak, err := strconv.ParseBool(text)
@@ -30,7 +30,7 @@ func Soak() bool {
 	return soak
 }
 
-// SoakOnly skips the test unless the slow tests are enabled. It is the only reason for a skip that `.ci/run` accepts.
+// SoakOnly skips the test unless the soak tests are enabled. `.ci/run` accepts no skips other than SoakOnly and Slow.
 func SoakOnly(t testing.TB) {
 	t.Helper()
 	if !Soak() {
@@ -38,7 +38,16 @@ func SoakOnly(t testing.TB) {
 	}
 }
 
-// Size returns the size of a workload: short by default, and soak when the slow tests are enabled.
+// Slow skips the test under `go test -short`. Call it at the start of a test that computes for more than about a second, or that
+// the race detector slows down to several seconds. The gate runs such tests, but not under the race detector.
+func Slow(t testing.TB) {
+	t.Helper()
+	if testing.Short() {
+		t.Skip("slow test: omit -short to run it")
+	}
+}
+
+// Size returns the size of a workload: short by default, and soak when the soak tests are enabled.
 func Size[T any](short, soak T) T {
 	if Soak() {
 		return soak

@@ -11,6 +11,7 @@ import (
 // Blockers of each kind lie before and among the good messages. Each must cost a constant number of operations, and not some
 // for every delivery.
 func TestG14BlockersCostOnce(t *testing.T) {
+	testenv.Slow(t)
 	const hour = 3_600_000
 	blockers := testenv.Size(10_000, 100_000)
 	kinds := map[string]func(w *world, i int){

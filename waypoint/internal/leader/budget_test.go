@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -36,6 +37,7 @@ func (a *fakeClient) acceptAll() {
 
 // Bob fills the budget with deliveries and then fails them all, which takes more memory without any scan.
 func TestG15FailuresBeyondTheBudgetStopNoSmallUser(t *testing.T) {
+	testenv.Slow(t)
 	budget := NewDispatchBudget(2 << 20)
 	withShard(t, func(c *Config) { c.DispatchBudget = budget }, func(t *testing.T, ts *testShard) {
 		bob, alice := ts.connect("r1", 1), ts.connect("r2", 1)
@@ -73,6 +75,7 @@ func TestG15FailuresBeyondTheBudgetStopNoSmallUser(t *testing.T) {
 // Each queue begins with a message that no consumer selects, followed by blue and red ones in turns. The red ones are
 // consumed, which makes the budget tight. A blue consumer that comes later must still drain its queue.
 func TestG14SheddingLeavesAQueueAbleToDrain(t *testing.T) {
+	testenv.Slow(t)
 	withShard(t, func(c *Config) { c.DispatchBudget = NewDispatchBudget(1 << 20) }, func(t *testing.T, ts *testShard) {
 		red, blue := ts.connect("red", 1), ts.connect("blue", 1)
 		consumeFor := func(seconds int) {
@@ -101,6 +104,7 @@ func TestG14SheddingLeavesAQueueAbleToDrain(t *testing.T) {
 
 // Two queues that wait for memory must not take each other's read buffers and fill them again without end.
 func TestQueuesThatWaitForMemoryDoNotRead(t *testing.T) {
+	testenv.Slow(t)
 	var reads atomic.Int64
 	configure := func(c *Config) {
 		c.DispatchBudget = NewDispatchBudget(20_000)
@@ -145,6 +149,7 @@ func TestQueuesThatWaitForMemoryDoNotRead(t *testing.T) {
 }
 
 func TestG07AnnotationsCountTowardReadBytes(t *testing.T) {
+	testenv.Slow(t)
 	withShard(t, func(c *Config) { c.ReadBytes = 6 << 20 }, func(t *testing.T, ts *testShard) {
 		worker := ts.connect("r1", 1)
 		var credit []rpc.Message

@@ -20,6 +20,7 @@ import (
 // Random rejections, failures, expiry and requeues, with changing limits and leaders and a failing destination. A dead
 // message is never delivered again and becomes exactly one dead letter.
 func TestDeadMessageBecomesOneDeadLetterInRandomRuns(t *testing.T) {
+	testenv.Slow(t)
 	for seed := range testenv.Seeds(*seeds) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) { runRandomDeadLetters(t, ts, o, seed) })

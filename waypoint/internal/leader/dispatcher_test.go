@@ -8,6 +8,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -447,6 +448,7 @@ func TestIdleCursorsCostNothing(t *testing.T) {
 
 // A long replay does not delay a consumer that keeps up.
 func TestLongReplayDoesNotDelayALiveConsumer(t *testing.T) {
+	testenv.Slow(t)
 	withShard(t, func(c *Config) { c.CacheBytes = 1 << 20 }, func(t *testing.T, ts *testShard) {
 		replay := ts.subscribe("old", model.Limits{MaxInFlight: 100_000})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)

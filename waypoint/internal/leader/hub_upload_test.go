@@ -15,6 +15,7 @@ import (
 
 // Concurrent uploads and fetches of large messages on a lossy network deliver every message intact.
 func TestG04LargeMessagesArriveIntactOnAFlakyNetwork(t *testing.T) {
+	testenv.Slow(t)
 	for seed := range testenv.Seeds(*seeds) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			withShard(t, nil, func(t *testing.T, ts *testShard) { runFlakyUploads(t, ts, seed) })

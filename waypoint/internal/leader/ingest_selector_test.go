@@ -8,6 +8,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/work"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -158,6 +159,7 @@ func TestSelectorsSharePayload(t *testing.T) {
 
 // When many selectors match, the records of one command are bounded, and no message is duplicated or reordered.
 func TestSelectorRecordsAreBounded(t *testing.T) {
+	testenv.Slow(t)
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		const selectors, messages = 250, 46 // within one turn
 		subs := make([]uint64, selectors)

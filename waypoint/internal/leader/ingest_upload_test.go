@@ -374,9 +374,6 @@ func TestG07QueuedPartsAreCounted(t *testing.T) {
 // A message of 100 MiB passes through the leader without ever being in memory.
 func TestG07LargeMessageUsesLittleMemory(t *testing.T) {
 	testenv.SoakOnly(t)
-	if testing.Short() {
-		t.Skip("writes 100 MiB")
-	}
 	const size, bound = 100 << 20, 16 << 20
 	onDisk := func(c *storage.Config) {
 		c.Dir, c.FS = t.TempDir(), storage.FS{}

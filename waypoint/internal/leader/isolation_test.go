@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/disk"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/ingest"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/move"
@@ -164,6 +165,7 @@ func TestG15DispatchBudgetLeavesAShare(t *testing.T) {
 // One after the other, many queues of one user take their shares of the budget. The earlier ones give some back, so that a
 // small queue still passes over its messages, and nothing that they have shed is lost.
 func TestG14SmallQueueGoesOnBesideLargeOnes(t *testing.T) {
+	testenv.Slow(t)
 	const queues, perQueue = 30, 4000
 	budget := NewDispatchBudget(4 << 20)
 	withShard(t, func(c *Config) { c.DispatchBudget = budget }, func(t *testing.T, ts *testShard) {

@@ -243,6 +243,7 @@ var seeds = flag.Int("seeds", 4, "number of seeds for each randomized test")
 // Random publishes, outcomes, and changes of limits and leaders. After each step every backlog must obey its limits and
 // its overflow.
 func TestG06BacklogsObeyTheirLimitsInRandomRuns(t *testing.T) {
+	testenv.Slow(t)
 	for seed := range testenv.Seeds(*seeds) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			cacheBytes := int64(16 << 20)

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -99,6 +100,7 @@ func TestUnacknowledgedMessageDoesNotPinLaterOnes(t *testing.T) {
 // However finely kept and settled messages alternate, the settled ones are deleted while traffic continues. A history
 // keeps only what it retains.
 func TestG14StoredBytesFollowTheBacklog(t *testing.T) {
+	testenv.Slow(t)
 	const rounds, perRound, retained = 20, 600, 500
 	for _, tc := range []struct {
 		name      string

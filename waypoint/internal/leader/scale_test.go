@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -13,6 +14,7 @@ import (
 // 10,000 subscriptions with different limits share a topic, and a hundred reach each kind of limit. Their backlogs and
 // drops are exact, and the others cost nothing.
 func TestG06LimitsAreExactAmongTenThousandSubscriptions(t *testing.T) {
+	testenv.Slow(t)
 	const (
 		all, each = 10_000, 100
 		size      = 100

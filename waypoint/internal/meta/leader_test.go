@@ -537,6 +537,7 @@ func TestCreationFinishesWithoutItsRequester(t *testing.T) {
 }
 
 func TestTenThousandSubscriptionsAreCreatedInBatches(t *testing.T) {
+	testenv.Slow(t)
 	inCluster(t, 3, nil, func(t *testing.T, c *cluster) {
 		c.mu.Lock()
 		before := c.index
@@ -873,6 +874,7 @@ func TestG07SubscriptionsAreCapped(t *testing.T) {
 
 // Concurrent attaches do not exceed a user's share of maxViews. Subscriptions with the same selector count once.
 func TestSelectorsAreCapped(t *testing.T) {
+	testenv.Slow(t)
 	const maxSelectors = 2000
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		attach := func(n int, selector func(i int) string) (taken int) {

@@ -7,12 +7,14 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
 // Long names make a page shorter, not larger.
 func TestListPageSizeIsBounded(t *testing.T) {
+	testenv.Slow(t)
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		const all = 300
 		long := strings.Repeat("\x01", maxNameBytes-3)

@@ -8,6 +8,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -151,6 +152,7 @@ func TestLimitsFollowThePolicy(t *testing.T) {
 
 // A new leader finishes an interrupted policy sweep. Links that attach during a sweep get the new limits.
 func TestNewLeaderFinishesPolicySweep(t *testing.T) {
+	testenv.Slow(t)
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		const n = 2000
 		var wg sync.WaitGroup

@@ -105,6 +105,7 @@ func randomPolicy(rnd *rand.Rand, m *Machine) *pb.MetaSetPolicy {
 // Under random commands the invariants hold, the records match the memory, a second replica stays equal, and a router
 // that applies the deltas has the current interests and policy.
 func TestRandomCommandsKeepInvariantsAndReplicasEqual(t *testing.T) {
+	testenv.Slow(t)
 	for s := range testenv.Seeds(8) {
 		t.Run(fmt.Sprint("seed ", s), func(t *testing.T) {
 			rnd := rand.New(rand.NewPCG(s, 1))

@@ -7,6 +7,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // discardBatch counts the bytes written to it and discards them.
@@ -105,6 +106,7 @@ func heapStats() (live, allocated int64) {
 
 // With 100,000 ranges, holes and failed messages, a small command or read copies and writes only what it touches.
 func TestCostIsIndependentOfRanges(t *testing.T) {
+	testenv.Slow(t)
 	const numRanges = 100_000
 	r := newReplica(t, openStore(t), 1)
 	stream := r.openStream()

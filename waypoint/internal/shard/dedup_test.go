@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // publishIDs publishes one message per ID and entry, deduplicating as the leader does. It returns how many were stored.
@@ -254,6 +255,7 @@ func TestDedupMemoryIsBounded(t *testing.T) {
 
 // If equally fast producers exceed the limit, each keeps its most recent IDs.
 func TestDedupEvictionKeepsRecentIDs(t *testing.T) {
+	testenv.Slow(t)
 	r := newReplica(t, openStore(t), 1)
 	stream := r.openStream()
 	r.createCursor(1, "a", model.Limits{})

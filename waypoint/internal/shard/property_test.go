@@ -22,6 +22,7 @@ var rounds = flag.Int("rounds", 8, "random histories to try")
 // TestReplicasAgreeWithTheModelInRandomHistories applies random commands to two replicas and the model, which must agree after each one. At random
 // points a replica is restarted, or replaced by a snapshot of the other.
 func TestReplicasAgreeWithTheModelInRandomHistories(t *testing.T) {
+	testenv.Slow(t)
 	for n := range testenv.Seeds(*rounds) {
 		t.Run(fmt.Sprint("seed=", n), func(t *testing.T) {
 			t.Parallel()

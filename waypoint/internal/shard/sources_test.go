@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 func originOf(stamp model.Stamp) *model.Origin {
@@ -150,6 +151,7 @@ func TestOnlyAKnownChecksumMakesADuplicate(t *testing.T) {
 }
 
 func TestG15SeveralUsersCannotFillTheSourceTable(t *testing.T) {
+	testenv.Slow(t)
 	const maxBytes = 512 << 10
 	for name, attack := range map[string]func(i uint64) *model.Origin{
 		"sources": func(i uint64) *model.Origin {

@@ -355,6 +355,7 @@ func TestInvalidTableUpdateIsRefusedAndAFullOneRequested(t *testing.T) {
 
 // TestLayeredTableAgreesWithAPlainMap compares the layered table with a plain map.
 func TestLayeredTableAgreesWithAPlainMap(t *testing.T) {
+	testenv.Slow(t)
 	rng := testenv.Rand(3)
 	now := &addressTable{}
 	model := map[string]interest{}

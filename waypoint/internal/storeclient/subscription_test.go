@@ -140,6 +140,7 @@ func TestSubscribeWithoutAClusterTimesOut(t *testing.T) {
 // Despite leader changes, broken sessions and lost responses, the consumer sees each message once, in order and within
 // its credit, and each is acknowledged once.
 func TestG04LeaderMoveIsInvisible(t *testing.T) {
+	testenv.Slow(t)
 	for seed := range testenv.Seeds(150) {
 		rng := rand.New(rand.NewPCG(seed, 2))
 		run(t, Config{LinkDeliveryBytes: 40}, func(t *testing.T, w *harness) {

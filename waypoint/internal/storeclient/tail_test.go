@@ -11,6 +11,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/common/store"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
@@ -146,6 +147,7 @@ func TestLargeDeliveryThatEndsEarlyReleasesItsMemory(t *testing.T) {
 
 // While stuck links exhaust the memory, other fetches wait, and resume when it is released.
 func TestG07FetchesAreBounded(t *testing.T) {
+	testenv.Slow(t)
 	run(t, Config{LinkDeliveryBytes: 2 << 20, DeliveryBytes: 2 << 20}, func(t *testing.T, w *harness) {
 		w.startLeaders()
 		s, c := w.subscribe(request())

@@ -137,6 +137,7 @@ func TestLargePublishIsUploadedEarlyAndOrderedWhenComplete(t *testing.T) {
 
 // Despite leader failures, each committed message is stored once and whole, and no rejected one is stored.
 func TestG04LargePublishesAreExactlyOnce(t *testing.T) {
+	testenv.Slow(t)
 	for seed := range testenv.Seeds(25) {
 		rng := rand.New(rand.NewPCG(seed, 7))
 		run(t, Config{UploadBytes: 2 << 20}, func(t *testing.T, w *harness) {

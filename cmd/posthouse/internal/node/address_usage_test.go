@@ -8,6 +8,7 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
+	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -41,6 +42,7 @@ func searchAddresses(t *testing.T, n *testNode, req admin.ListAddressesRequest) 
 }
 
 func TestAddressesShowWhoUsesThem(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 	atInteriorAndEdge(t, map[string]func(*testing.T, *testNode, amqpClient, string){
 		"misspelled":  misspelledAddressOutlastsItsPublisher,

@@ -8,10 +8,12 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
+	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 func TestG01AddressesOfOtherBrokersAreMappedOrRefused(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 	atInteriorAndEdge(t, map[string]func(*testing.T, *testNode, amqpClient, string){
 		"queues": func(t *testing.T, _ *testNode, c amqpClient, p string) {

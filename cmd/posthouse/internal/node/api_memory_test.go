@@ -96,6 +96,7 @@ func (c apiCaller) allocation(method, target, body string) uint64 {
 // An operator may call every route that any user below an administrator may call. The test fills each parameter and each field
 // of each route in turn, and then measures the route's costliest request.
 func TestG07AdminRequestMemory(t *testing.T) {
+	testenv.Slow(t)
 	n := startCertNode(t)
 	operator := newAPICaller(n, "operator")
 	var document apiDocument
@@ -140,6 +141,7 @@ func TestG07AdminRequestMemory(t *testing.T) {
 }
 
 func TestOnlyAnAdministratorMaySendAHugeManifest(t *testing.T) {
+	testenv.Slow(t)
 	n := startCertNode(t)
 	administrator, monitor := newAPICaller(n, "administrator"), newAPICaller(n, "monitor")
 	policy := func(rules int) string {
@@ -166,6 +168,7 @@ func TestOnlyAnAdministratorMaySendAHugeManifest(t *testing.T) {
 }
 
 func TestG07ConsoleFormMemory(t *testing.T) {
+	testenv.Slow(t)
 	n := startCertNode(t)
 	var cookies []*http.Cookie
 	browse := func(method, page, form string) string {

@@ -154,6 +154,7 @@ func (lab *deadLetterLab) ofSize(shape messageShape, size int) *goamqp.Message {
 
 // A dead letter is larger than the message that was accepted, so it must not be held to the publisher's limits.
 func TestDeadLettersMayExceedTheInlineLimit(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 	lab := newDeadLetterLab(t, "", "")
 	for name, m := range map[string]*goamqp.Message{

@@ -15,11 +15,13 @@ import (
 
 	"github.com/posthouse/posthouse/router/common/model"
 	"github.com/posthouse/posthouse/test/harness/plainamqp"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // A large message is moved to the dead-letter queue in parts, and is intact after it is requeued.
 func TestLargeDeadLetterIsRequeuedIntact(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 	n := start(t, "--policies", "pattern=orders,dead-letter-address=dead", "--policies", "pattern=dead,type=queue")
 	if code := n.call("POST", admin.PathSubscriptions, `{"name": "billing", "address": "orders"}`, nil); code != 200 {

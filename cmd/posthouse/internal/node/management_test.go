@@ -140,6 +140,7 @@ func TestG11ManagementServesQueuesAndRefusesTheRest(t *testing.T) {
 }
 
 func TestG13ManagementChecksPermissionsAndIsAudited(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 	auditFile := filepath.Join(t.TempDir(), "audit")
 	cfg := testConfig(t, "--policies", "pattern=app.declared.#,type=queue")

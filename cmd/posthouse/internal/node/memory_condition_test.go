@@ -9,6 +9,7 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
+	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -28,6 +29,7 @@ func (c *stallingConn) Write(p []byte) (int, error) {
 }
 
 func TestG18StatusWarnsWhileMessagesFillTheMemory(t *testing.T) {
+	testenv.Slow(t)
 	n := start(t, "--memory", "192MiB")
 	isMemoryLow := func() bool {
 		view, err := n.client().ClusterDetails(t.Context())

@@ -8,10 +8,12 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint/endpointtest"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 )
 
 // A transaction stores its large messages intact and in order, in several shards, and direct subscribers get them too.
 func TestG01TransactionDeliversLargeMessagesIntact(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 	n := start(t)
 	c := connect(t, n)
