@@ -154,9 +154,11 @@ func TestOperatorCanLimitPausePurgeAndSeek(t *testing.T) {
 	wantBacklog(t, n, "billing", 25)
 
 	b.click("^Pause$")
-	b.see("h1", "paused")
+	b.see("main", "Paused by an operator")
+	b.see("h1", "dropping") // for a minute, the drops are the most important fact
 	b.click("Resume")
-	b.see("h1", "no-consumer")
+	b.see("main", "No subscriber is attached")
+	b.until(`() => !document.querySelector('main').innerText.includes('Paused by an operator')`)
 
 	b.click("Peek")
 	b.see(".message", "Message 16")
