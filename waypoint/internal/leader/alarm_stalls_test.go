@@ -15,10 +15,10 @@ func TestG14HeldGroupRaisesAnAlarm(t *testing.T) {
 		sub := ts.subscribe("news", model.Limits{RedeliveryDelayMS: 1000, MaxRedeliveryDelayMS: 1000})
 		worker := ts.connect("r1", 1)
 		worker.publish("news", "poison")
-		worker.attach(sub, 1, 1000)
+		worker.attach(attachment{sub: sub, gen: 1, credit: 1000})
 		failFor := func(d time.Duration) {
 			for range int(d / time.Second) {
-				worker.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, worker.after(ts, 1001*ms, 1)...)
+				worker.outcome(onLink{sub: sub, gen: 1}, rpc.Modified, rpc.FlagFailed, worker.after(ts, 1001*ms, 1)...)
 			}
 		}
 		failFor(2 * time.Second)

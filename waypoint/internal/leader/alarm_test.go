@@ -61,28 +61,28 @@ func TestLimitChangesAreReportedOnceAndDropsAsSums(t *testing.T) {
 				t.Fatalf("got events [%s], want [%s]", got, want)
 			}
 		}
-		p.publishN("news", 99, 10)
+		p.publishN("news", bodySet{count: 99, size: 10})
 		want(3*time.Second, "")
-		p.publishN("news", 1, 10)
+		p.publishN("news", bodySet{count: 1, size: 10})
 		want(3*time.Second, "s1 limit-reached max-messages 100/100")
-		p.publishN("news", 20, 10)
+		p.publishN("news", bodySet{count: 20, size: 10})
 		want(20*time.Second, "s1 dropped 20 of 20 map[max-messages:20]")
 		ts.restart()
 		p, c = ts.reconnect(p), ts.reconnect(c)
-		p.publishN("news", 5, 10)
+		p.publishN("news", bodySet{count: 5, size: 10})
 		want(20*time.Second, "s1 dropped 5 of 25 map[max-messages:5]")
-		c.attach(sub, 1, 9)
-		c.accept(sub, 1, c.deliveries()...)
+		c.attach(attachment{sub: sub, gen: 1, credit: 9})
+		c.accept(onLink{sub: sub, gen: 1}, c.deliveries()...)
 		want(3*time.Second, "")
-		p.publishN("news", 9, 10)
+		p.publishN("news", bodySet{count: 9, size: 10})
 		want(3*time.Second, "") // it never fell to the low mark
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 19})
-		c.accept(sub, 1, c.deliveries()...)
+		c.accept(onLink{sub: sub, gen: 1}, c.deliveries()...)
 		want(3*time.Second, "s1 limit-cleared max-messages 90/100")
 		ts.restart()
 		p, c = ts.reconnect(p), ts.reconnect(c)
-		c.attach(sub, 1, 0)
-		p.publishN("news", 10, 10)
+		c.attach(attachment{sub: sub, gen: 1, credit: 0})
+		p.publishN("news", bodySet{count: 10, size: 10})
 		want(3*time.Second, "s1 limit-reached max-messages 100/100")
 		ts.setLimits(sub, model.Limits{MaxMessages: 1000})
 		want(3*time.Second, "s1 limit-cleared max-messages 100/1000")
@@ -107,7 +107,7 @@ func TestMaxAgeAlarmIsRaisedOnceAndClearsWhenDropsEnd(t *testing.T) {
 		}
 		p := ts.connect("r1", 1)
 		for _, n := range []int{1, 1, 93} {
-			p.publishN("news", n, 10)
+			p.publishN("news", bodySet{count: n, size: 10})
 			want(30*time.Minute, "")
 		}
 		want(510*time.Minute-time.Second, "")
@@ -127,7 +127,7 @@ func TestMaxAgeAlarmIsRaisedOnceAndClearsWhenDropsEnd(t *testing.T) {
 			t.Fatalf("%d subscriptions have a max-age alarm, want 0", n)
 		}
 		// Removing max-age clears the alarm.
-		ts.connect("r1", 2).publishN("news", 1, 10)
+		ts.connect("r1", 2).publishN("news", bodySet{count: 1, size: 10})
 		want(10*time.Hour+20*time.Second, "s1 limit-reached max-age 0/36000, s1 dropped 1 of 96 map[max-age:1]")
 		ts.setLimits(sub, model.Limits{MaxMessages: 10})
 		want(3*time.Second, "s1 limit-cleared max-age 0/0")
@@ -141,9 +141,9 @@ func TestBriefLimitIsReported(t *testing.T) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 2, MaxInFlight: 2, Overflow: model.OverflowReject})
 		own := ts.subscribe("$events.subscription", model.Limits{MaxMessages: 1})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 10)
+		c.attach(attachment{sub: sub, gen: 1, credit: 10})
 		p.publish("news", "1", "2", "3")
-		c.accept(sub, 1, c.deliveries()...)
+		c.accept(onLink{sub: sub, gen: 1}, c.deliveries()...)
 		if got := events.since(ts, 3*time.Second); got != "s1 limit-reached max-messages 0/2, s1 limit-cleared max-messages 0/2" {
 			t.Fatalf("unexpected events [%s]", got)
 		}
@@ -161,12 +161,12 @@ func TestSuspendedStaysAtLimit(t *testing.T) {
 	withShard(t, func(c *Config) { c.Events = events.record }, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 10, MaxInFlight: 10, Overflow: model.OverflowSuspend})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		p.publishN("news", 15, 10)
+		p.publishN("news", bodySet{count: 15, size: 10})
 		if got := events.since(ts, 3*time.Second); got != "s1 limit-reached max-messages 10/10" {
 			t.Fatalf("unexpected events [%s]", got)
 		}
-		c.attach(sub, 1, 10)
-		c.accept(sub, 1, c.deliveries()...)
+		c.attach(attachment{sub: sub, gen: 1, credit: 10})
+		c.accept(onLink{sub: sub, gen: 1}, c.deliveries()...)
 		if got := events.since(ts, 20*time.Second); got != "" {
 			t.Fatalf("got events [%s] while suspended, want none", got)
 		}
@@ -187,7 +187,7 @@ func TestEventRepeatsAfterFailover(t *testing.T) {
 	var events eventLog
 	withShard(t, func(c *Config) { c.Events = events.record }, func(t *testing.T, ts *testShard) {
 		ts.subscribe("news", model.Limits{MaxMessages: 10})
-		ts.connect("r1", 1).publishN("news", 10, 10)
+		ts.connect("r1", 1).publishN("news", bodySet{count: 10, size: 10})
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		const want = "s1 limit-reached max-messages 10/10"
 		if got := events.since(ts, 3*time.Second); got != want || ts.raft.waiting() == 0 {
@@ -217,7 +217,7 @@ func TestQueueThatDropsOldestWarnsOnceNearItsLimit(t *testing.T) {
 		p := ts.connect("r1", 1)
 		publish := func(address string, n int, want string) {
 			t.Helper()
-			p.publishN(address, n, 10)
+			p.publishN(address, bodySet{count: n, size: 10})
 			if got := events.since(ts, 3*time.Second); got != want {
 				t.Fatalf("%d more messages to %s: got events [%s], want [%s]", n, address, got, want)
 			}
@@ -240,8 +240,8 @@ func TestMessagesInFlightRaiseNoAlarm(t *testing.T) {
 	withShard(t, func(c *Config) { c.Events = events.record }, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 10})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 50)
-		p.publishN("news", 50, 10)
+		c.attach(attachment{sub: sub, gen: 1, credit: 50})
+		p.publishN("news", bodySet{count: 50, size: 10})
 		held := c.deliveries()
 		if got := events.since(ts, 3*time.Second); got != "" {
 			t.Fatalf("got events [%s] although nothing waits", got)
@@ -251,8 +251,8 @@ func TestMessagesInFlightRaiseNoAlarm(t *testing.T) {
 			t.Fatalf("got events [%s] from a leader that does not know the deliveries yet", got)
 		}
 		p, c = ts.reconnect(p), ts.reconnect(c)
-		c.attach(sub, 1, 0, unackedOf(held...)...)
-		p.publishN("news", 10, 10)
+		c.attach(attachment{sub: sub, gen: 1, credit: 0}, unackedOf(held...)...)
+		p.publishN("news", bodySet{count: 10, size: 10})
 		if got, want := events.since(ts, 3*time.Second), "s1 limit-reached max-messages 10/10"; got != want {
 			t.Fatalf("got events [%s], want [%s]", got, want)
 		}

@@ -15,8 +15,8 @@ import (
 )
 
 // modify sends a modified outcome with annotations for each delivery.
-func (a *fakeClient) modify(sub, gen uint64, flags uint8, annotations map[amqp.Symbol]any, list ...rpc.Deliver) {
-	o := &rpc.Outcome{Sub: sub, Gen: gen}
+func (a *fakeClient) modify(l onLink, flags uint8, annotations map[amqp.Symbol]any, list ...rpc.Deliver) {
+	o := &rpc.Outcome{Sub: l.sub, Gen: l.gen}
 	extra := amqp.AppendState(nil, amqp.Modified{DeliveryFailed: flags&rpc.FlagFailed != 0, MessageAnnotations: annotations})
 	for _, d := range list {
 		o.Items = append(o.Items, rpc.OutcomeItem{Seq: d.Seq, Attempts: d.Attempts, State: rpc.Modified, Flags: flags, Encoded: extra})
@@ -59,35 +59,35 @@ func TestAnnotationsPersist(t *testing.T) {
 				withShard(t, func(c *Config) { c.CacheBytes = cacheBytes }, func(t *testing.T, ts *testShard) {
 					sub, other := ts.subscribe("news", model.Limits{}), ts.subscribe("news", model.Limits{})
 					p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-					c.attach(sub, 1, 3)
+					c.attach(attachment{sub: sub, gen: 1, credit: 3})
 					p.publish("news", "1", "2", "3", "4")
 					d := wantAnnotated(t, c, "1, 2, 3")
 					c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 100})
 					d = append(d, wantAnnotated(t, c, "4")...)
-					c.modify(sub, 1, 0, annotationMap{"a": "1", "b": "1"}, d[0], d[2])
+					c.modify(onLink{sub: sub, gen: 1}, 0, annotationMap{"a": "1", "b": "1"}, d[0], d[2])
 					d = append(wantAnnotated(t, c, "1! a=1 b=1, 3! a=1 b=1"), d[1], d[3])
-					c.modify(sub, 1, rpc.FlagFailed, annotationMap{"b": "2", "c": "2"}, d[0])
+					c.modify(onLink{sub: sub, gen: 1}, rpc.FlagFailed, annotationMap{"b": "2", "c": "2"}, d[0])
 					d[0] = wantAnnotated(t, c, "1x1! a=1 b=2 c=2")[0]
-					c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[0])
+					c.outcome(onLink{sub: sub, gen: 1}, rpc.Modified, rpc.FlagFailed, d[0])
 					d[0] = wantAnnotated(t, c, "1x2! a=1 b=2 c=2")[0]
-					c.modify(sub, 1, rpc.FlagUndeliverable, annotationMap{"here": "no"}, d[2]) // message 2
-					c.accept(sub, 1, d[1])                                                     // message 3
+					c.modify(onLink{sub: sub, gen: 1}, rpc.FlagUndeliverable, annotationMap{"here": "no"}, d[2]) // message 2
+					c.accept(onLink{sub: sub, gen: 1}, d[1])                                                     // message 3
 					wantAnnotated(t, c, "")
 					c.disconnect()
 					change(ts)
 					c = ts.reconnect(c)
 					c.send(&pb.Attach{Sub: sub, Gen: 1, Credit: 100, Unacked: unackedOf(d[0], d[3]), Parked: []uint64{2}})
 					wantAnnotated(t, c, "")
-					c.modify(sub, 1, 0, annotationMap{"a": "3"}, d[0])
+					c.modify(onLink{sub: sub, gen: 1}, 0, annotationMap{"a": "3"}, d[0])
 					wantAnnotated(t, c, "1x2! a=3 b=2 c=2")
-					c.attach(sub, 2, 100)
-					c.accept(sub, 2, wantAnnotated(t, c, "1x2! a=3 b=2 c=2")...) // it has failed twice, so nothing follows it
-					c.accept(sub, 2, wantAnnotated(t, c, "2! here=no, 4!")...)
+					c.attach(attachment{sub: sub, gen: 2, credit: 100})
+					c.accept(onLink{sub: sub, gen: 2}, wantAnnotated(t, c, "1x2! a=3 b=2 c=2")...) // it has failed twice, so nothing follows it
+					c.accept(onLink{sub: sub, gen: 2}, wantAnnotated(t, c, "2! here=no, 4!")...)
 					c.receive()
 					if left := ts.annotated(sub); left != nil {
 						t.Errorf("acknowledged messages %v still have annotations", left)
 					}
-					c.attach(other, 1, 100)
+					c.attach(attachment{sub: other, gen: 1, credit: 100})
 					wantAnnotated(t, c, "1, 2, 3, 4")
 				})
 			})
@@ -100,17 +100,17 @@ func TestAnnotationsPerMessageAreBounded(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 100)
+		c.attach(attachment{sub: sub, gen: 1, credit: 100})
 		p.publish("news", "1")
 		d := wantAnnotated(t, c, "1")
 		half := strings.Repeat("x", rpc.MaxOutcomeBytes/2-50)
-		c.modify(sub, 1, 0, annotationMap{"a": half}, d...)
+		c.modify(onLink{sub: sub, gen: 1}, 0, annotationMap{"a": half}, d...)
 		d = wantAnnotated(t, c, "1! a="+half)
-		c.modify(sub, 1, 0, annotationMap{"b": half}, d...)
+		c.modify(onLink{sub: sub, gen: 1}, 0, annotationMap{"b": half}, d...)
 		d = wantAnnotated(t, c, "1! a="+half+" b="+half)
-		c.modify(sub, 1, 0, annotationMap{"c": half}, d...)
+		c.modify(onLink{sub: sub, gen: 1}, 0, annotationMap{"c": half}, d...)
 		d = wantAnnotated(t, c, "1! c="+half)
-		c.modify(sub, 1, 0, annotationMap{"d": half + half + half}, d...) // too large; a real client never sends this
+		c.modify(onLink{sub: sub, gen: 1}, 0, annotationMap{"d": half + half + half}, d...) // too large; a real client never sends this
 		wantAnnotated(t, c, "1! c="+half)
 	})
 }
@@ -120,16 +120,16 @@ func TestQueuedAnnotationsAreBounded(t *testing.T) {
 	withShard(t, func(c *Config) { c.ReadBytes = 2500 }, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 100)
+		c.attach(attachment{sub: sub, gen: 1, credit: 100})
 		p.publish("news", "1", "2", "3", "4")
 		d := wantAnnotated(t, c, "1, 2, 3, 4")
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		p.publish("news", "5") // in flight
 		long := strings.Repeat("x", 1000)
-		c.modify(sub, 1, 0, annotationMap{"a": long}, d...)
+		c.modify(onLink{sub: sub, gen: 1}, 0, annotationMap{"a": long}, d...)
 		ts.raft.release()
 		got := wantAnnotated(t, c, "1! a="+long+", 2! a="+long+", 3!, 4!, 5")
-		c.modify(sub, 1, 0, annotationMap{"b": long}, got[2:4]...)
+		c.modify(onLink{sub: sub, gen: 1}, 0, annotationMap{"b": long}, got[2:4]...)
 		wantAnnotated(t, c, "3! b="+long+", 4! b="+long)
 	})
 }
@@ -139,11 +139,11 @@ func TestAnnotationsSpanBatches(t *testing.T) {
 	withShard(t, func(c *Config) { c.CommandBytes = 10_000 }, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 21)
-		p.publishN("news", 30, 10)
+		c.attach(attachment{sub: sub, gen: 1, credit: 21})
+		p.publishN("news", bodySet{count: 30, size: 10})
 		d := c.deliveries()
 		before := ts.raft.count()
-		c.modify(sub, 1, 0, annotationMap{"a": strings.Repeat("x", 1000)}, d...)
+		c.modify(onLink{sub: sub, gen: 1}, 0, annotationMap{"a": strings.Repeat("x", 1000)}, d...)
 		for _, entry := range ts.raft.all()[before:] {
 			if n := len(entry.Encode(nil)); n > 7000 {
 				t.Errorf("got a command of %d bytes, want at most 7000", n)
@@ -176,9 +176,9 @@ func TestDeliveryErrorIsStoredOnlyWithMaxDeliveries(t *testing.T) {
 		withShard(t, nil, func(t *testing.T, ts *testShard) {
 			sub := ts.subscribe("news", model.Limits{MaxDeliveries: limit})
 			p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-			c.attach(sub, 1, 100)
+			c.attach(attachment{sub: sub, gen: 1, credit: 100})
 			p.publish("news", "1")
-			c.modify(sub, 1, 0, annotationMap{"x-opt-delivery-error": "oops"}, wantAnnotated(t, c, "1")...)
+			c.modify(onLink{sub: sub, gen: 1}, 0, annotationMap{"x-opt-delivery-error": "oops"}, wantAnnotated(t, c, "1")...)
 			wantAnnotated(t, c, want)
 		})
 	}

@@ -30,7 +30,7 @@ func (a *fakeClient) acceptAll() {
 			bySub[d.Sub] = append(bySub[d.Sub], d)
 		}
 		for sub, deliveries := range bySub {
-			a.accept(sub, 1, deliveries...)
+			a.accept(onLink{sub: sub, gen: 1}, deliveries...)
 		}
 	}
 }
@@ -44,8 +44,8 @@ func TestG15FailuresBeyondTheBudgetStopNoSmallUser(t *testing.T) {
 		held := map[uint64][]rpc.Deliver{}
 		for _, name := range []string{"bob1", "bob2", "bob3"} {
 			sub := ts.subscribeAs("bob", name)
-			bob.publishN(name, 8000, 10)
-			bob.attachAll(sub, 8, 1000)
+			bob.publishN(name, bodySet{count: 8000, size: 10})
+			bob.attachAll(attachments{sub: sub, links: 8, credit: 1000})
 			ts.sleep(time.Second)
 			held[sub] = bob.deliveries()
 		}
@@ -54,7 +54,7 @@ func TestG15FailuresBeyondTheBudgetStopNoSmallUser(t *testing.T) {
 				bob.send(&pb.Credit{Sub: sub, Gen: gen, Limit: uint64(len(list))}) // withdraws the rest
 			}
 			for gen, list := range byLink(deliveries) {
-				bob.outcome(sub, gen, rpc.Modified, rpc.FlagFailed, list...)
+				bob.outcome(onLink{sub: sub, gen: gen}, rpc.Modified, rpc.FlagFailed, list...)
 			}
 		}
 		ts.sleep(10 * time.Second)
@@ -62,9 +62,9 @@ func TestG15FailuresBeyondTheBudgetStopNoSmallUser(t *testing.T) {
 			t.Fatalf("bob holds only %d of %d bytes, so the test shows nothing", u.Tracked+u.Entries, u.Limit)
 		}
 
-		alice.attachAll(ts.subscribeAs("alice", "alice"), 1, 100)
+		alice.attachAll(attachments{sub: ts.subscribeAs("alice", "alice"), links: 1, credit: 100})
 		alice.publish("alice", delayedBy(t, time.Hour))
-		alice.publishN("alice", 50, 10)
+		alice.publishN("alice", bodySet{count: 50, size: 10})
 		ts.sleep(time.Second)
 		if got := len(alice.deliveries()); got != 50 {
 			t.Errorf("alice got %d of 50 messages", got)
@@ -129,7 +129,7 @@ func TestQueuesThatWaitForMemoryDoNotRead(t *testing.T) {
 		ts.restart() // empties the cache
 		worker = ts.reconnect(worker)
 		for _, sub := range subs {
-			worker.attach(sub, 1, 0)
+			worker.attach(attachment{sub: sub, gen: 1, credit: 0})
 		}
 		worker.send(&pb.ReattachDone{})
 		for _, sub := range subs {
@@ -156,9 +156,9 @@ func TestG07AnnotationsCountTowardReadBytes(t *testing.T) {
 		for i := range 4 {
 			name := fmt.Sprint("q", i)
 			sub := ts.subscribeShared(name, model.Limits{})
-			worker.publishN(name, 1000, 10)
-			worker.attachAll(sub, 1, 1000)
-			worker.modify(sub, 1, 0, annotationMap{"a": strings.Repeat("x", 4000)}, worker.deliveries()...)
+			worker.publishN(name, bodySet{count: 1000, size: 10})
+			worker.attachAll(attachments{sub: sub, links: 1, credit: 1000})
+			worker.modify(onLink{sub: sub, gen: 1}, 0, annotationMap{"a": strings.Repeat("x", 4000)}, worker.deliveries()...)
 			credit = append(credit, &pb.Credit{Sub: sub, Gen: 1, Limit: 1001})
 		}
 		ts.sleep(time.Second)

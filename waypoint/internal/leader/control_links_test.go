@@ -24,7 +24,7 @@ func TestLinkCheckWaitsForRoutersAndFencesLateLinks(t *testing.T) {
 			ts.request(&pb.UpdateCursorsRequest{Start: []*pb.StartCursor{{Sub: 1, Address: "news", Owner: "me", Shared: shared}}}, nil)
 			check := &pb.LinkCheck{Sub: 1, Fence: 2}
 			a := ts.connect("a", 1)
-			a.attachAll(1, 1, 0)
+			a.attachAll(attachments{sub: 1, links: 1, credit: 0})
 			ts.wantInUse(check, true)
 			a.disconnect()
 			time.Sleep(time.Minute)
@@ -37,9 +37,9 @@ func TestLinkCheckWaitsForRoutersAndFencesLateLinks(t *testing.T) {
 			ts.restart()
 			b := ts.connect("b", 1)
 			b.receive()
-			b.attach(1, 2, 0)
+			b.attach(attachment{sub: 1, gen: 2, credit: 0})
 			b.want("ended 1.2 amqp:link:detach-forced")
-			b.attach(1, 3, 0)
+			b.attach(attachment{sub: 1, gen: 3, credit: 0})
 			b.want("attached 1.3 backlog 0")
 		})
 	}

@@ -35,7 +35,7 @@ func TestPauseStopsDeliveriesAndSurvivesALeaderChange(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 100)
+		c.attach(attachment{sub: sub, gen: 1, credit: 100})
 		p.publish("news", "1")
 		d := wantSeqs(t, c, "1")
 		time.Sleep(5 * time.Second)
@@ -47,14 +47,14 @@ func TestPauseStopsDeliveriesAndSurvivesALeaderChange(t *testing.T) {
 		p.publish("news", "2", "3")
 		time.Sleep(5 * time.Second)
 		c.want("status 1.1 backlog 3 gap 0 paused")
-		c.accept(sub, 1, d...)
+		c.accept(onLink{sub: sub, gen: 1}, d...)
 		c.want("committed 1.1 1") // outcomes still count
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 100, Drain: true})
 		c.want("drained 1.1 limit 100")
 
 		ts.restart()
 		c = ts.reconnect(c)
-		c.attach(sub, 1, 100)
+		c.attach(attachment{sub: sub, gen: 1, credit: 100})
 		p = ts.reconnect(p)
 		p.publish("news", "4")
 		wantSeqs(t, c, "")
@@ -69,7 +69,7 @@ func TestTimedPauseEndsByItself(t *testing.T) {
 		sub := ts.subscribe("news", model.Limits{})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		ts.pause(sub, time.Now().Add(time.Hour).UnixMilli())
-		c.attach(sub, 1, 100)
+		c.attach(attachment{sub: sub, gen: 1, credit: 100})
 		p.publish("news", "1")
 		time.Sleep(59 * time.Minute)
 		wantSeqs(t, c, "")
@@ -87,9 +87,9 @@ func TestPausedSharedLinksGetNoMessagesButCanDrain(t *testing.T) {
 		sub := ts.subscribeShared("jobs", model.Limits{})
 		p, a := ts.connect("p", 1), ts.connect("a", 1)
 		ts.pause(sub, rpc.UntilResumed)
-		a.attachAll(sub, 3, 10)
+		a.attachAll(attachments{sub: sub, links: 3, credit: 10})
 		a.receive()
-		p.publishN("jobs", 6, 10)
+		p.publishN("jobs", bodySet{count: 6, size: 10})
 		a.send(&pb.Credit{Sub: sub, Gen: 2, Limit: 10, Drain: true})
 		if got := a.receive(); got != "drained 1.2 limit 10" {
 			t.Fatalf("got %q", got)
@@ -107,7 +107,7 @@ func TestRemovedSubscriptionEndsItsLinkAndCanBeRestored(t *testing.T) {
 		limits := model.Limits{MaxMessages: 3, MaxInFlight: 3, Overflow: model.OverflowReject}
 		sub := ts.subscribe("news", limits)
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 2)
+		c.attach(attachment{sub: sub, gen: 1, credit: 2})
 		p.publish("news", "1", "2", "3")
 		d := wantSeqs(t, c, "1 2")
 		update := func(removed bool, version uint64, name string) {
@@ -121,14 +121,14 @@ func TestRemovedSubscriptionEndsItsLinkAndCanBeRestored(t *testing.T) {
 		}
 		update(true, 10, "s1")
 		c.want("ended 1.1 amqp:resource-deleted", "topics cleared news")
-		c.accept(sub, 1, d[0])
+		c.accept(onLink{sub: sub, gen: 1}, d[0])
 		c.want("committed 1.1 1") // the client settled it before the link ended
-		c.attach(sub, 1, 9)
+		c.attach(attachment{sub: sub, gen: 1, credit: 9})
 		c.want("ended 1.1 amqp:resource-deleted")
 		ts.restart()
 		c = ts.reconnect(c)
 		c.receive()
-		c.attach(sub, 1, 9)
+		c.attach(attachment{sub: sub, gen: 1, credit: 9})
 		c.want("ended 1.1 amqp:resource-deleted")
 		time.Sleep(limiter.ReattachGrace + time.Second)
 		p = ts.reconnect(p)
@@ -144,7 +144,7 @@ func TestRemovedSubscriptionEndsItsLinkAndCanBeRestored(t *testing.T) {
 		if cur.Name != "other" || cur.Status.Removed || cur.Limits.Overflow != model.OverflowReject {
 			t.Fatalf("unexpected cursor %+v", cur)
 		}
-		c.attach(sub, 2, 9)
+		c.attach(attachment{sub: sub, gen: 2, credit: 9})
 		if got := c.deliveries(); len(got) != 3 || got[0].Seq != 4 || got[0].Gap.Messages != 2 {
 			t.Fatalf("got deliveries [%s], want 3 from seq 4 on, with a gap of 2", seqs(got))
 		}

@@ -53,10 +53,10 @@ func TestPeekShowsTheBacklogWithoutConsumingIt(t *testing.T) {
 			}
 		}
 		want(0, 2, "1:waiting 2:waiting ...")
-		c.attach(sub, 1, 4)
+		c.attach(attachment{sub: sub, gen: 1, credit: 4})
 		d := wantSeqs(t, c, "1 2 3 4")
-		c.accept(sub, 1, d[1])
-		c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed|rpc.FlagUndeliverable, d[2])
+		c.accept(onLink{sub: sub, gen: 1}, d[1])
+		c.outcome(onLink{sub: sub, gen: 1}, rpc.Modified, rpc.FlagFailed|rpc.FlagUndeliverable, d[2])
 		want(0, 100, "1:in-flight 3:parkedx1 4:in-flight 5:waiting 6:waiting")
 		want(4, 1, "4:in-flight ...")
 		want(7, 9, "")
@@ -88,7 +88,7 @@ func TestSkipDropsOneMessageAndReportsAGap(t *testing.T) {
 		p.publish("news", "1", "2", "3")
 		p.publish("other", "4")
 		p.publish("news", "5", "6", "7", "8")
-		c.attach(sub, 1, 3)
+		c.attach(attachment{sub: sub, gen: 1, credit: 3})
 		d := wantSeqs(t, c, "1 2 3")
 		skip := func(seq, total uint64, gone bool) {
 			t.Helper()
@@ -96,7 +96,7 @@ func TestSkipDropsOneMessageAndReportsAGap(t *testing.T) {
 				t.Fatalf("skip %d: got %+v, want total %d and gone %v", seq, got, total, gone)
 			}
 		}
-		c.accept(sub, 1, d[0])
+		c.accept(onLink{sub: sub, gen: 1}, d[0])
 		skip(1, 0, true) // acknowledged
 		skip(4, 0, true) // in another topic
 		skip(9, 0, true) // not yet published
@@ -104,14 +104,14 @@ func TestSkipDropsOneMessageAndReportsAGap(t *testing.T) {
 		skip(2, 1, true) // the request is idempotent
 		skip(6, 2, false)
 		c.receive()
-		c.accept(sub, 1, d[1]) // too late: acknowledged and ignored
+		c.accept(onLink{sub: sub, gen: 1}, d[1]) // too late: acknowledged and ignored
 		c.want("ignored 1.1 2")
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 100})
 		got := wantSeqs(t, c, "5 7 8")
 		if g := got[0].Gap; g == nil || g.Messages != 2 || g.Causes[model.CauseOperator] != g.Messages {
 			t.Fatalf("unexpected gap %+v", g)
 		}
-		c.accept(sub, 1, append(got, d[2])...)
+		c.accept(onLink{sub: sub, gen: 1}, append(got, d[2])...)
 		if cur := ts.cursor(sub); cur.Backlog.Messages != 0 || cur.Acknowledged.Messages != 5 || cur.Gap.Version != 0 {
 			t.Fatalf("unexpected cursor %+v", cur)
 		}
@@ -124,11 +124,11 @@ func TestSkipDropsAMessageInTheBatchOfItsFailure(t *testing.T) {
 		sub := ts.subscribe("news", model.Limits{})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		p.publish("news", "1", "2")
-		c.attach(sub, 1, 1)
+		c.attach(attachment{sub: sub, gen: 1, credit: 1})
 		d := wantSeqs(t, c, "1")
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		p.publish("news", "3") // so that the outcome and the request wait for the same batch
-		c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[0])
+		c.outcome(onLink{sub: sub, gen: 1}, rpc.Modified, rpc.FlagFailed, d[0])
 		done := make(chan *pb.DropMessagesResponse, 1)
 		go func() {
 			out := new(pb.DropMessagesResponse)
@@ -150,11 +150,11 @@ func TestPurgeDropsMessagesUpToItsSeqAndLeavesLaterOnes(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 12})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		p.publishN("news", 10, 10)
-		c.attach(sub, 1, 5)
+		p.publishN("news", bodySet{count: 10, size: 10})
+		c.attach(attachment{sub: sub, gen: 1, credit: 5})
 		d := wantSeqs(t, c, "1 2 3 4 5")
-		c.accept(sub, 1, d[0], d[2])
-		c.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable, d[3])
+		c.accept(onLink{sub: sub, gen: 1}, d[0], d[2])
+		c.outcome(onLink{sub: sub, gen: 1}, rpc.Modified, rpc.FlagUndeliverable, d[3])
 		purge := &pb.DropMessagesRequest{Sub: sub, Through: 8}
 		for range 2 { // the request is idempotent
 			if got := ts.dropMessages(purge); got.DroppedByOperator != 6 {
@@ -168,12 +168,12 @@ func TestPurgeDropsMessagesUpToItsSeqAndLeavesLaterOnes(t *testing.T) {
 		if len(last) != 1 || len(last[0].Ranges) != 2 {
 			t.Fatalf("got drops %+v, want one with two ranges", last)
 		}
-		p.publishN("news", 12, 10) // the limit applies to what is left
+		p.publishN("news", bodySet{count: 12, size: 10}) // the limit applies to what is left
 		if got := ts.pending(sub); len(got) != 12 || got[0] != 11 {
 			t.Fatalf("got backlog %v, want 12 messages from 11 on", got)
 		}
 		c.receive()
-		c.accept(sub, 1, d[1], d[4])
+		c.accept(onLink{sub: sub, gen: 1}, d[1], d[4])
 		c.want("ignored 1.1 2 5")
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 7})
 		if got := wantSeqs(t, c, "11 12"); got[0].Gap == nil || got[0].Gap.Messages != 8 {
@@ -183,8 +183,8 @@ func TestPurgeDropsMessagesUpToItsSeqAndLeavesLaterOnes(t *testing.T) {
 			t.Fatalf("purge of everything: got %+v and backlog %v", got, ts.pending(sub))
 		}
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 8})
-		p.publishN("news", 1, 10)
-		c.accept(sub, 1, wantSeqs(t, c, "23")...) // later messages are delivered
+		p.publishN("news", bodySet{count: 1, size: 10})
+		c.accept(onLink{sub: sub, gen: 1}, wantSeqs(t, c, "23")...) // later messages are delivered
 		time.Sleep(5 * time.Second)
 		if stored := ts.cursor(sub); stored.Ranges != 0 {
 			t.Fatalf("unexpected cursor %+v", stored)

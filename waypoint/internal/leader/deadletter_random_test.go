@@ -84,7 +84,7 @@ func runRandomDeadLetters(t *testing.T, ts *testShard, o *fakeMover, seed uint64
 		}
 		s.gen++
 		s.holds = map[uint64]rpc.Deliver{}
-		c.attach(s.id, s.gen, credit)
+		c.attach(attachment{sub: s.id, gen: s.gen, credit: credit})
 	}
 	var requeues []<-chan string
 	for range 400 {
@@ -116,7 +116,7 @@ func runRandomDeadLetters(t *testing.T, ts *testShard, o *fakeMover, seed uint64
 				}
 				state := rpc.OutcomeState(1 + rnd.IntN(4))
 				delete(s.holds, seq)
-				c.outcome(s.id, s.gen, state, uint8(rnd.IntN(4)), d)
+				c.outcome(onLink{sub: s.id, gen: s.gen}, state, uint8(rnd.IntN(4)), d)
 				if state == rpc.Rejected {
 					s.dead[seq] = true
 				}
@@ -136,7 +136,7 @@ func runRandomDeadLetters(t *testing.T, ts *testShard, o *fakeMover, seed uint64
 					for _, d := range s.holds {
 						list = append(list, d)
 					}
-					c.attach(s.id, s.gen, uint64(rnd.IntN(60)), unackedOf(list...)...)
+					c.attach(attachment{sub: s.id, gen: s.gen, credit: uint64(rnd.IntN(60))}, unackedOf(list...)...)
 				}
 			}
 			c.send(&pb.ReattachDone{})
@@ -169,7 +169,7 @@ func runRandomDeadLetters(t *testing.T, ts *testShard, o *fakeMover, seed uint64
 		for _, s := range subs {
 			for seq, d := range s.holds {
 				delete(s.holds, seq)
-				c.accept(s.id, s.gen, d)
+				c.accept(onLink{sub: s.id, gen: s.gen}, d)
 			}
 		}
 	}

@@ -137,23 +137,29 @@ func (ts *testShard) wantMoved(o *fakeMover, want string) {
 // A new leader completes the moves of the previous one, whatever links attach, and does not redeliver the messages.
 func TestDeadLettersSurviveFailover(t *testing.T) {
 	for name, then := range map[string]func(ts *testShard, a *fakeClient, sub uint64){
-		"the same link": func(ts *testShard, a *fakeClient, sub uint64) { ts.reconnect(a).attach(sub, 1, 10) },
-		"another link":  func(ts *testShard, a *fakeClient, sub uint64) { ts.connect("r3", 1).attach(sub, 2, 10) },
+		"the same link": func(ts *testShard, a *fakeClient, sub uint64) {
+			ts.reconnect(a).attach(attachment{sub: sub, gen: 1, credit: 10})
+		},
+		"another link": func(ts *testShard, a *fakeClient, sub uint64) {
+			ts.connect("r3", 1).attach(attachment{sub: sub, gen: 2, credit: 10})
+		},
 		"nobody": func(ts *testShard, a *fakeClient, sub uint64) {
 			ts.reconnect(a).send(&pb.Attach{Sub: sub, Gen: 1}, &pb.Detach{Sub: sub, Gen: 1})
 		},
-		"an absent router":      func(*testShard, *fakeClient, uint64) {},
-		"a link without credit": func(ts *testShard, a *fakeClient, sub uint64) { ts.reconnect(a).attach(sub, 1, 0) },
+		"an absent router": func(*testShard, *fakeClient, uint64) {},
+		"a link without credit": func(ts *testShard, a *fakeClient, sub uint64) {
+			ts.reconnect(a).attach(attachment{sub: sub, gen: 1, credit: 0})
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
 				sub := ts.subscribe("jobs", model.Limits{})
 				p, a := ts.connect("r1", 1), ts.connect("r2", 1)
 				p.publishValues("jobs", "a", "b")
-				a.attach(sub, 1, 10)
+				a.attach(attachment{sub: sub, gen: 1, credit: 10})
 				d := wantSeqs(t, a, "1 2")
 				o.set(func(o *fakeMover) { o.fail = errors.New("away") })
-				a.outcome(sub, 1, rpc.Rejected, 0, d...)
+				a.outcome(onLink{sub: sub, gen: 1}, rpc.Rejected, 0, d...)
 				a.want("committed 1.1 1 2")
 				ts.restart()
 				then(ts, a, sub)
@@ -176,10 +182,10 @@ func TestG13PendingDeadLetterIsCheckedAgain(t *testing.T) {
 		sub := ts.subscribe("jobs", model.Limits{})
 		worker := ts.connect("r1", 1)
 		worker.publishValues("jobs", "rejected", "skipped")
-		worker.attach(sub, 1, 1)
+		worker.attach(attachment{sub: sub, gen: 1, credit: 1})
 		sent := wantSeqs(t, worker, "1")
 		mover.set(func(m *fakeMover) { m.check = errors.New("no lease") })
-		worker.outcome(sub, 1, rpc.Rejected, 0, sent...)
+		worker.outcome(onLink{sub: sub, gen: 1}, rpc.Rejected, 0, sent...)
 		ts.sleep(time.Minute)
 		ts.wantPending(sub, span(1, 2))
 
@@ -205,10 +211,10 @@ func TestDeadLettersAreMovedOnce(t *testing.T) {
 		sub := ts.subscribe("jobs", model.Limits{})
 		p, a := ts.connect("r1", 1), ts.connect("r2", 1)
 		p.publishValues("jobs", "a")
-		a.attach(sub, 1, 10)
+		a.attach(attachment{sub: sub, gen: 1, credit: 10})
 		d := wantSeqs(t, a, "1")
 		o.set(func(o *fakeMover) { o.fail = errors.New("away") })
-		a.outcome(sub, 1, rpc.Rejected, 0, d...)
+		a.outcome(onLink{sub: sub, gen: 1}, rpc.Rejected, 0, d...)
 		ts.wait()
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		o.set(func(o *fakeMover) { o.fail = nil })
@@ -217,7 +223,7 @@ func TestDeadLettersAreMovedOnce(t *testing.T) {
 		ts.depose()
 		ts.raft.drop(errors.New("lost"))
 		ts.restart()
-		ts.connect("r3", 1).attach(sub, 2, 10)
+		ts.connect("r3", 1).attach(attachment{sub: sub, gen: 2, credit: 10})
 		ts.sleep(time.Minute)
 		ts.wantMoved(o, "dead:a(rejected jobs/1.1 of s1 x1)")
 		ts.wantPending(sub, nil)
@@ -245,7 +251,7 @@ func TestExpiredMessagesBecomeDeadLettersAndDelayNoOthers(t *testing.T) {
 		ts.sleep(time.Minute)
 		ts.wantPending(idle, span(1, n+1))
 		a := ts.connect("r2", 1)
-		a.attach(sub, 1, 10)
+		a.attach(attachment{sub: sub, gen: 1, credit: 10})
 		wantSeqs(t, a, fmt.Sprint(n+1))
 		if s := ts.stats(sub); stalledBy(s) != rpc.StallDeadLetters {
 			t.Errorf("got stalls %+v, want a dead-letter stall first", s.Stalls)
@@ -282,7 +288,7 @@ func TestRequeueReturnsTheDeadLettersThatCanBeMoved(t *testing.T) {
 		p.publish("dead", bodies...)
 		p.publishValues("dead", "plain")
 		a := ts.connect("r2", 1)
-		a.attach(sub, 1, 1)
+		a.attach(attachment{sub: sub, gen: 1, credit: 1})
 		held := wantSeqs(t, a, "1")
 		requeue := func(in *pb.RequeueRequest, want string) {
 			t.Helper()
@@ -303,7 +309,7 @@ func TestRequeueReturnsTheDeadLettersThatCanBeMoved(t *testing.T) {
 		requeue(&pb.RequeueRequest{Count: 10, To: "other"}, "{Requeued:3 Busy:1 Failed:[] Next:0}")
 		ts.wantMoved(o, "jobs:2>72 other:1 other:3 other:plain")
 		ts.wantPending(sub, span(1, 1))
-		a.accept(sub, 1, held...)
+		a.accept(onLink{sub: sub, gen: 1}, held...)
 		ts.wantPending(sub, nil)
 		if got := ts.dropCauses(sub); got != "requeued:4" {
 			t.Errorf("unexpected drops: %s", got)
@@ -320,8 +326,8 @@ func TestTargetedMessageReachesOnlyItsSubscription(t *testing.T) {
 		one, live, idle, full := ts.subscribe("jobs", model.Limits{}), ts.subscribe("jobs", model.Limits{}),
 			ts.subscribe("jobs", model.Limits{}), ts.subscribe("jobs", model.Limits{MaxMessages: 2})
 		p, a := ts.connect("r1", 1), ts.connect("r2", 1)
-		a.attach(live, 1, 10)
-		a.attach(one, 1, 10)
+		a.attach(attachment{sub: live, gen: 1, credit: 10})
+		a.attach(attachment{sub: one, gen: 1, credit: 10})
 		a.receive()
 		only := func(body string, sub uint64) {
 			p.n++
@@ -350,7 +356,7 @@ func TestTargetedMessageReachesOnlyItsSubscription(t *testing.T) {
 		}
 		ts.restart()
 		b := ts.connect("r3", 1)
-		b.attach(idle, 1, 10)
+		b.attach(attachment{sub: idle, gen: 1, credit: 10})
 		wantSeqs(t, b, "1 3")
 	})
 }
@@ -360,9 +366,9 @@ func TestStoredTailFillsBuffer(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		p := ts.connect("r1", 1)
-		p.sendPart(1, 0, 1000)
-		p.sendPart(1, 1000, 500)
-		p.publishHead(1, 1500, "head")
+		p.sendPart(uploadPart{upload: 1, offset: 0, size: 1000})
+		p.sendPart(uploadPart{upload: 1, offset: 1000, size: 500})
+		p.publishHead(uploadHead{upload: 1, tailSize: 1500, body: "head"})
 		tail := message.OpenTail(ts.machine, ts.cursor(sub).Feed, 2)
 		b := make([]byte, rpc.MaxPartBytes)
 		if n, err := tail.Read(b[:1200]); n != 1200 || err != nil {
@@ -380,7 +386,7 @@ func TestBlockedDeadLettersCostNothing(t *testing.T) {
 		o.set(func(o *fakeMover) { o.expired, o.fail = true, errors.New("full") })
 		sub := ts.subscribe("jobs", model.Limits{})
 		p, a := ts.connect("r1", 1), ts.connect("r2", 1)
-		a.attach(sub, 1, 1)
+		a.attach(attachment{sub: sub, gen: 1, credit: 1})
 		var bodies []string
 		for i := range maxExpiring + message.MaxExpiryScan + 10 {
 			m := amqp.Message{Header: &amqp.Header{TTL: amqp.Optional[uint32]{Value: 1000, Set: true}}, Value: fmt.Sprint(i)}
@@ -390,7 +396,7 @@ func TestBlockedDeadLettersCostNothing(t *testing.T) {
 		d := wantSeqs(t, a, "1")
 		ts.sleep(time.Minute)
 		a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
-		a.outcome(sub, 1, rpc.Released, 0, d...) // it has expired too
+		a.outcome(onLink{sub: sub, gen: 1}, rpc.Released, 0, d...) // it has expired too
 		ts.sleep(time.Minute)
 		o.set(func(o *fakeMover) { o.lookups = 0 })
 		other := ts.subscribe("other", model.Limits{})
@@ -413,7 +419,7 @@ func TestDeadLettersKeepAnnotations(t *testing.T) {
 		sub := ts.subscribe("jobs", model.Limits{MaxDeliveries: 2})
 		p, a := ts.connect("r1", 1), ts.connect("r2", 1)
 		p.publishValues("jobs", "a")
-		a.attach(sub, 1, 10)
+		a.attach(attachment{sub: sub, gen: 1, credit: 10})
 		for _, key := range []amqp.Symbol{"x-opt-first", "x-opt-last"} {
 			d := a.deliveries()[0]
 			reason := amqp.AppendState(nil, amqp.Modified{DeliveryFailed: true, MessageAnnotations: map[amqp.Symbol]any{key: "why"}})
@@ -440,10 +446,10 @@ func TestDeadLettersAreMovedOnceAmongMany(t *testing.T) {
 		for range subs {
 			ts.subscribe("jobs", model.Limits{})
 		}
-		p.publishN("jobs", maxMoveMessages, 10)
+		p.publishN("jobs", bodySet{count: maxMoveMessages, size: 10})
 		for sub := uint64(subs); sub > 0; sub-- { // so the last subscription is moved first
-			a.attach(sub, 1, maxMoveMessages)
-			a.outcome(sub, 1, rpc.Rejected, 0, a.deliveries()...)
+			a.attach(attachment{sub: sub, gen: 1, credit: maxMoveMessages})
+			a.outcome(onLink{sub: sub, gen: 1}, rpc.Rejected, 0, a.deliveries()...)
 		}
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		o.set(func(o *fakeMover) { o.fail = nil })

@@ -30,17 +30,17 @@ func TestG15LowDiskSpaceLimitsBacklogs(t *testing.T) {
 				large := ts.subscribe("news", model.Limits{Overflow: test.overflow})
 				small := ts.subscribe("jobs", model.Limits{})
 				p := ts.connect("r1", 1)
-				p.publishN("news", 10, 100)
+				p.publishN("news", bodySet{count: 10, size: 100})
 
 				survey.Store(&disk.Survey{Threshold: 8 * shard.MessageBytes(100)})
-				p.publishN("news", 2, 100)
+				p.publishN("news", bodySet{count: 2, size: 100})
 				if got := p.receive(); strings.Contains(got, "disk") != (test.overflow == model.OverflowReject) {
 					t.Errorf("the publisher got %q", got)
 				}
 				survey.Store(nil)
 				ts.restart()
 				p = ts.reconnect(p)
-				p.publishN("news", 3, 100)
+				p.publishN("news", bodySet{count: 3, size: 100})
 				if got := ts.dropCauses(large); got != test.drops {
 					t.Fatalf("the large backlog has dropped %q, want %q", got, test.drops)
 				}
@@ -48,7 +48,7 @@ func TestG15LowDiskSpaceLimitsBacklogs(t *testing.T) {
 
 				for range 3 {
 					survey.Store(&disk.Survey{Threshold: 8 * shard.MessageBytes(100)})
-					p.publishN("jobs", 1, 100)
+					p.publishN("jobs", bodySet{count: 1, size: 100})
 					waitForTick(t, ts)
 				}
 				if got := ts.cursor(small).Backlog.Messages; got != 3 {
@@ -63,7 +63,7 @@ func TestG15LowDiskSpaceLimitsBacklogs(t *testing.T) {
 				if test.overflow == model.OverflowSuspend {
 					ts.request(&pb.UpdateCursorsRequest{Resume: []uint64{large}}, new(pb.UpdateCursorsResponse))
 				}
-				p.publishN("news", 4, 100)
+				p.publishN("news", bodySet{count: 4, size: 100})
 				if got := ts.cursor(large).Backlog.Messages; got != 14 {
 					t.Errorf("after the shortage the backlog has %d messages, want 14", got)
 				}
@@ -80,10 +80,10 @@ func TestG15ChurnIsPaced(t *testing.T) {
 		large := ts.subscribe("news", model.Limits{})
 		small := ts.subscribe("jobs", model.Limits{})
 		fast := ts.connect("r1", 1)
-		fast.publishN("news", 1, size)
+		fast.publishN("news", bodySet{count: 1, size: size})
 		survey.Store(&disk.Survey{Threshold: size})
 		for range 10 {
-			fast.publishN("news", 1, size)
+			fast.publishN("news", bodySet{count: 1, size: size})
 		}
 		ts.connect("r2", 1).publish("jobs", "one")
 		if got := ts.dropCauses(large); got != "disk:7" || len(ts.pending(small)) != 1 {

@@ -61,22 +61,22 @@ const ms = time.Millisecond
 func TestDelayedMessagesComeWhenDue(t *testing.T) {
 	exclusiveAndShared(t, model.Limits{}, func(t *testing.T, ts *testShard, sub uint64) {
 		a := ts.connect("a", 1)
-		a.attachAll(sub, 1, 100)
+		a.attachAll(attachments{sub: sub, links: 1, credit: 100})
 		a.publish("jobs", delayedBy(t, 3*time.Second), annotated(t, amqp.AnnotationDeliveryTime, time.Now().Add(time.Second)), "plain",
 			annotated(t, amqp.AnnotationDeliveryTime, time.Now().Add(-time.Second)), delayedBy(t, 3*time.Second))
-		a.accept(sub, 1, a.after(ts, 0, 3, 4)...)
+		a.accept(onLink{sub: sub, gen: 1}, a.after(ts, 0, 3, 4)...)
 		s := ts.stats(sub)
 		if s.Messages != 3 || stalledBy(s) != rpc.StallDelayed || s.Stalls[0].Count != 3 || s.Stalls[0].Seq != 2 {
 			t.Errorf("unexpected stats %+v", s)
 		}
 		a.after(ts, 999*ms)
-		a.accept(sub, 1, a.after(ts, 10*ms, 2)...)
+		a.accept(onLink{sub: sub, gen: 1}, a.after(ts, 10*ms, 2)...)
 		a.after(ts, 1990*ms)
 		for _, d := range a.after(ts, 10*ms, 1, 5) {
 			if d.Redelivered {
 				t.Errorf("message %d is flagged as redelivered", d.Seq)
 			}
-			a.accept(sub, 1, d)
+			a.accept(onLink{sub: sub, gen: 1}, d)
 		}
 		if s := ts.stats(sub); s.Acknowledged != 5 {
 			t.Errorf("unexpected stats %+v", s)
@@ -90,12 +90,12 @@ func TestManyDelayedMessagesHoldNothingBack(t *testing.T) {
 		const n = 1500
 		a := ts.connect("a", 1)
 		a.publish("jobs", slices.Repeat([]string{delayedBy(t, time.Minute), "plain"}, n)...)
-		a.attachAll(sub, 1, 2*n)
-		if got, _ := a.consumeSmall(sub, 1, len("plain")); got != n {
+		a.attachAll(attachments{sub: sub, links: 1, credit: 2 * n})
+		if got, _ := a.consumeSmall(onLink{sub: sub, gen: 1}, len("plain")); got != n {
 			t.Fatalf("got %d messages before the delay ended, want %d", got, n)
 		}
 		time.Sleep(61 * time.Second)
-		a.consumeSmall(sub, 1, 1000)
+		a.consumeSmall(onLink{sub: sub, gen: 1}, 1000)
 		if s := ts.stats(sub); s.Acknowledged != 2*n {
 			t.Errorf("unexpected stats %+v", s)
 		}
@@ -107,18 +107,18 @@ var backoffLimits = model.Limits{RedeliveryDelayMS: 1000, MaxRedeliveryDelayMS: 
 func TestBackoffDoubles(t *testing.T) {
 	exclusiveAndShared(t, backoffLimits, func(t *testing.T, ts *testShard, sub uint64) {
 		a := ts.connect("a", 1)
-		a.attachAll(sub, 1, 100)
+		a.attachAll(attachments{sub: sub, links: 1, credit: 100})
 		a.publish("jobs", "poison")
 		list := a.after(ts, 0, 1)
 		for _, wait := range []time.Duration{time.Second, 2 * time.Second, 3 * time.Second, 3 * time.Second} {
-			a.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, list...)
+			a.outcome(onLink{sub: sub, gen: 1}, rpc.Modified, rpc.FlagFailed, list...)
 			a.after(ts, wait-ms)
 			if stalls := ts.stats(sub).Stalls; stalls[len(stalls)-1].Reason != rpc.StallBackoff {
 				t.Errorf("unexpected diagnosis %v", stalls)
 			}
 			list = a.after(ts, 2*ms, 1)
 		}
-		a.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, list...)
+		a.outcome(onLink{sub: sub, gen: 1}, rpc.Modified, rpc.FlagFailed, list...)
 		a.receive()
 		a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 100, Drain: true})
 		a.want(show(&pb.Drained{Sub: sub, Gen: 1, Limit: 100}))
@@ -131,9 +131,9 @@ func TestClosingConsumersCauseNoBackoff(t *testing.T) {
 		a := ts.connect("a", 1)
 		a.publish("jobs", "prefetched")
 		for gen := uint64(1); gen < 10; gen++ {
-			a.attach(sub, gen, 1)
+			a.attach(attachment{sub: sub, gen: gen, credit: 1})
 			a.send(&pb.ReattachDone{})
-			a.outcome(sub, gen, rpc.Modified, rpc.FlagFailed|rpc.FlagUncounted, a.after(ts, 0, 1)...)
+			a.outcome(onLink{sub: sub, gen: gen}, rpc.Modified, rpc.FlagFailed|rpc.FlagUncounted, a.after(ts, 0, 1)...)
 			a.send(&pb.Detach{Sub: sub, Gen: gen})
 		}
 	})
@@ -143,9 +143,9 @@ func TestClosingConsumersCauseNoBackoff(t *testing.T) {
 func TestG03BackoffKeepsTheOrder(t *testing.T) {
 	exclusiveAndShared(t, backoffLimits, func(t *testing.T, ts *testShard, sub uint64) {
 		a := ts.connect("a", 1)
-		a.attachAll(sub, 1, 100)
+		a.attachAll(attachments{sub: sub, links: 1, credit: 100})
 		a.publish("jobs", "poison")
-		a.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, a.after(ts, 0, 1)...)
+		a.outcome(onLink{sub: sub, gen: 1}, rpc.Modified, rpc.FlagFailed, a.after(ts, 0, 1)...)
 		a.publish("jobs", "next")
 		if ts.cursor(sub).Shared {
 			a.after(ts, 0, 2)
@@ -153,7 +153,7 @@ func TestG03BackoffKeepsTheOrder(t *testing.T) {
 			return
 		}
 		a.after(ts, 500*ms)
-		a.attach(sub, 2, 100)
+		a.attach(attachment{sub: sub, gen: 2, credit: 100})
 		a.after(ts, 499*ms)
 		a.after(ts, 2*ms, 1, 2)
 	})
@@ -164,12 +164,12 @@ func TestRollbackKeepsTheOrderOfASingleConsumer(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{RedeliveryDelayMS: 20, MaxRedeliveryDelayMS: 1000})
 		a := ts.connect("a", 1)
-		a.attachAll(sub, 1, 100)
+		a.attachAll(attachments{sub: sub, links: 1, credit: 100})
 		a.publish("jobs", "rolled back", "prefetched")
 		list := a.after(ts, 0, 1, 2)
 		for _, want := range [][]uint64{{1, 2}, {1, 2}, {1, 2}, {1, 2}, {2}} {
-			a.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, list[0])
-			a.outcome(sub, 1, rpc.Released, 0, list[1])
+			a.outcome(onLink{sub: sub, gen: 1}, rpc.Modified, rpc.FlagFailed, list[0])
+			a.outcome(onLink{sub: sub, gen: 1}, rpc.Released, 0, list[1])
 			list = a.after(ts, 0, want...)
 		}
 	})
@@ -180,12 +180,12 @@ func TestPrefetchBehindAFailureCausesNoBackoff(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("jobs", model.Limits{RedeliveryDelayMS: 1000, MaxRedeliveryDelayMS: 1000, MaxDeliveries: 5})
 		a := ts.connect("a", 1)
-		a.attachAll(sub, 1, 100)
+		a.attachAll(attachments{sub: sub, links: 1, credit: 100})
 		a.publish("jobs", "poison", "innocent")
 		for range 5 {
 			list := a.after(ts, 6001*ms, 1, 2) // from the second failure on, it is 5 s until the innocent one follows
-			a.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, list[0])
-			a.outcome(sub, 1, rpc.Released, 0, list[1])
+			a.outcome(onLink{sub: sub, gen: 1}, rpc.Modified, rpc.FlagFailed, list[0])
+			a.outcome(onLink{sub: sub, gen: 1}, rpc.Released, 0, list[1])
 		}
 		a.after(ts, 0, 2)
 	})

@@ -11,14 +11,20 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// uploadLarge publishes a message with n parts of the maximum size and returns the size of its tail.
-func (a *fakeClient) uploadLarge(upload uint64, n int) uint64 {
+// largeUpload describes a message whose tail consists of parts of the maximum size.
+type largeUpload struct {
+	upload uint64
+	parts  int
+}
+
+// uploadLarge publishes a message with parts of the maximum size and returns the size of its tail.
+func (a *fakeClient) uploadLarge(u largeUpload) uint64 {
 	tailSize := uint64(0)
-	for range n {
-		a.sendPart(upload, tailSize, rpc.MaxPartBytes)
+	for range u.parts {
+		a.sendPart(uploadPart{upload: u.upload, offset: tailSize, size: rpc.MaxPartBytes})
 		tailSize += rpc.MaxPartBytes
 	}
-	a.publishHead(upload, tailSize, "head")
+	a.publishHead(uploadHead{upload: u.upload, tailSize: tailSize, body: "head"})
 	return tailSize
 }
 
@@ -27,8 +33,8 @@ func TestFetchReturnsChunks(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 1)
-		tailSize := p.uploadLarge(1, 2)
+		c.attach(attachment{sub: sub, gen: 1, credit: 1})
+		tailSize := p.uploadLarge(largeUpload{upload: 1, parts: 2})
 		wantSeqs(t, c, "2")
 		c.send(&pb.FetchTail{Sub: sub, Gen: 1, Seq: 2, Bytes: 300_000})
 		c.send(&pb.FetchTail{Sub: sub, Gen: 1, Seq: 2, Offset: 300_000, Bytes: 300_000})
@@ -44,8 +50,8 @@ func TestFetchReportsGoneForADroppedMessageOrUnknownLink(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 2, MaxInFlight: 2})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 2)
-		p.uploadLarge(1, 2)
+		c.attach(attachment{sub: sub, gen: 1, credit: 2})
+		p.uploadLarge(largeUpload{upload: 1, parts: 2})
 		p.publish("news", "small")
 		d := wantSeqs(t, c, "2 3")
 		c.send(&pb.FetchTail{Sub: sub, Gen: 2, Seq: 2, Bytes: 10})
@@ -57,11 +63,11 @@ func TestFetchReportsGoneForADroppedMessageOrUnknownLink(t *testing.T) {
 		c.receive()
 		c.send(&pb.FetchTail{Sub: sub, Gen: 1, Seq: 2, Offset: 10, Bytes: 10})
 		c.want("chunk 1.1 #2 gone")
-		c.accept(sub, 1, d...)
+		c.accept(onLink{sub: sub, gen: 1}, d...)
 		c.want("ignored 1.1 2", "committed 1.1 3")
 		// After a takeover, the old link can fetch nothing.
 		other := ts.connect("r3", 1)
-		other.attach(sub, 2, 1)
+		other.attach(attachment{sub: sub, gen: 2, credit: 1})
 		c.want("ended 1.1 amqp:link:stolen")
 		c.send(&pb.FetchTail{Sub: sub, Gen: 1, Seq: 3, Bytes: 10})
 		c.want("chunk 1.1 #3 gone")
@@ -77,14 +83,14 @@ func TestFetchesShareReadBudget(t *testing.T) {
 		for range 10 {
 			subs = append(subs, ts.subscribe("news", model.Limits{}))
 		}
-		tailSize := p.uploadLarge(1, 8)
-		p.publishN("news", 900, 1000)
+		tailSize := p.uploadLarge(largeUpload{upload: 1, parts: 8})
+		p.publishN("news", bodySet{count: 900, size: 1000})
 		var agents []*fakeClient
 		for range subs {
 			agents = append(agents, ts.connect("r"+string(rune('a'+len(agents))), 1))
 		}
 		for i, a := range agents {
-			a.attach(subs[i], 1, 1)
+			a.attach(attachment{sub: subs[i], gen: 1, credit: 1})
 			a.receive()
 		}
 		c := ts.connect("r2", 1)
@@ -115,9 +121,9 @@ func TestG14TailsAndBacklogsTakeTurnsWhileReadMemoryIsShort(t *testing.T) {
 		// With two of each kind, both a tail and a backlog are waiting whenever memory becomes free.
 		subs := []uint64{ts.subscribe("news", model.Limits{}), ts.subscribe("news", model.Limits{})}
 		fetchers := []*fakeClient{ts.connect("r1", 1), ts.connect("r2", 1)}
-		tailSize := ts.connect("publisher", 1).uploadLarge(1, parts)
+		tailSize := ts.connect("publisher", 1).uploadLarge(largeUpload{upload: 1, parts: parts})
 		for i, fetcher := range fetchers {
-			fetcher.attach(subs[i], 1, 1)
+			fetcher.attach(attachment{sub: subs[i], gen: 1, credit: 1})
 		}
 		ts.sleep(time.Second)
 		competitor := ts.competeForReads()

@@ -39,7 +39,7 @@ func TestG04RouterDeathRaisesDeliveryCount(t *testing.T) {
 					ts.connect("p", 1).publish("jobs", "1", "2")
 					for i := range uint64(4) {
 						c := ts.connect("c", i+1)
-						c.attach(sub, i+1, 10)
+						c.attach(attachment{sub: sub, gen: i + 1, credit: 10})
 						c.send(&pb.ReattachDone{})
 						time.Sleep(time.Second) // a tick finds that the previous process is gone
 						wantCounts(t, c, fmt.Sprint([]uint64{i, i}))
@@ -61,18 +61,18 @@ func TestG06OnlyCountedFailuresReachMaxDeliveries(t *testing.T) {
 		sub := ts.subscribe("news", model.Limits{MaxDeliveries: 3})
 		c := ts.connect("c", 1)
 		c.publish("news", "poison", "prefetched")
-		c.attach(sub, 1, 2)
+		c.attach(attachment{sub: sub, gen: 1, credit: 2})
 		for i := range 3 {
 			ts.sleep(6 * time.Second) // a message that has failed twice holds back the next one for 5 s
 			d := wantCounts(t, c, fmt.Sprint([]int{i, i}))
 			report := func() {
-				c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[0])
-				c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed|rpc.FlagUncounted, d[1])
+				c.outcome(onLink{sub: sub, gen: 1}, rpc.Modified, rpc.FlagFailed, d[0])
+				c.outcome(onLink{sub: sub, gen: 1}, rpc.Modified, rpc.FlagFailed|rpc.FlagUncounted, d[1])
 			}
 			report()
 			ts.restart()
 			c = ts.reconnect(c)
-			c.attach(sub, 1, 0, unackedOf(d...)...)
+			c.attach(attachment{sub: sub, gen: 1, credit: 0}, unackedOf(d...)...)
 			report()
 			c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 2})
 		}

@@ -30,14 +30,14 @@ func TestMessageGroupsScaleOutUnderABacklog(t *testing.T) {
 		clients := []*fakeClient{ts.connect("a", 1), ts.connect("b", 1)}
 		clients[0].publishGroups(slices.Repeat([]string{"w", "x", "y", "z"}, 50)...)
 		for _, c := range clients {
-			c.attachAll(sub, 1, 1000)
+			c.attachAll(attachments{sub: sub, links: 1, credit: 1000})
 		}
 		var held [2][]rpc.Deliver
 		var done [2]int
 		for range 200 {
 			for i, c := range clients {
 				if held[i] = append(held[i], c.deliveries()...); len(held[i]) > 0 {
-					c.accept(sub, 1, held[i][0])
+					c.accept(onLink{sub: sub, gen: 1}, held[i][0])
 					held[i] = held[i][1:]
 					done[i]++
 				}
@@ -54,11 +54,11 @@ func TestMessageGroupsStayAfterALeaderChange(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{})
 		a, b := ts.connect("a", 1), ts.connect("b", 1)
-		a.attachAll(sub, 1, 1)
+		a.attachAll(attachments{sub: sub, links: 1, credit: 1})
 		a.publishGroups("x")
 		got := wantSeqs(t, a, "1")
-		a.accept(sub, 1, got...)
-		b.attachAll(sub, 1, 10)
+		a.accept(onLink{sub: sub, gen: 1}, got...)
+		b.attachAll(attachments{sub: sub, links: 1, credit: 10})
 		ts.restart()
 		b = ts.reconnect(b)
 		b.send(&pb.Attach{Sub: sub, Gen: 1, Credit: 10, Active: true}, &pb.ReattachDone{})
@@ -93,7 +93,7 @@ func TestG03MessageGroupsKeepOrder(t *testing.T) {
 			var consumers []*groupConsumer
 			for _, name := range []string{"a", "b", "c"} {
 				c := &groupConsumer{fakeClient: ts.connect(name, 1), gen: 1, held: map[uint64]rpc.Deliver{}}
-				c.attachAll(sub, 1, 0)
+				c.attachAll(attachments{sub: sub, links: 1, credit: 0})
 				consumers = append(consumers, c)
 			}
 			backlog, published := map[uint64]string{}, uint64(0)
@@ -123,7 +123,7 @@ func TestG03MessageGroupsKeepOrder(t *testing.T) {
 				if delete(c.held, d.Seq); state == rpc.Accepted {
 					delete(backlog, d.Seq)
 				}
-				c.outcome(sub, c.gen, state, flags, d)
+				c.outcome(onLink{sub: sub, gen: c.gen}, state, flags, d)
 			}
 			grant := func(c *groupConsumer) {
 				c.limit += uint64(1 + rnd.IntN(4))
@@ -150,10 +150,10 @@ func TestG03MessageGroupsKeepOrder(t *testing.T) {
 				case n < 95:
 					c.send(&pb.Detach{Sub: sub, Gen: c.gen})
 					*c = groupConsumer{fakeClient: c.fakeClient, gen: c.gen + 1, held: map[uint64]rpc.Deliver{}}
-					c.attach(sub, c.gen, 0)
+					c.attach(attachment{sub: sub, gen: c.gen, credit: 0})
 				case n < 97:
 					*c = groupConsumer{fakeClient: ts.connect(c.name, c.incarnation+1), gen: 1, held: map[uint64]rpc.Deliver{}}
-					c.attachAll(sub, 1, 0)
+					c.attachAll(attachments{sub: sub, links: 1, credit: 0})
 				default:
 					ts.restart()
 					p = ts.reconnect(p)

@@ -12,9 +12,9 @@ import (
 
 // consumeSmall acts as a link that takes at most limit bytes, until nothing more comes. It returns the number of
 // messages that it accepted and that it returned.
-func (a *fakeClient) consumeSmall(sub, gen uint64, limit int) (accepted, returned int) {
+func (a *fakeClient) consumeSmall(l onLink, limit int) (accepted, returned int) {
 	for list := a.deliveries(); len(list) > 0; list = a.deliveries() {
-		o := &rpc.Outcome{Sub: sub, Gen: gen}
+		o := &rpc.Outcome{Sub: l.sub, Gen: l.gen}
 		for _, d := range list {
 			item := rpc.OutcomeItem{Seq: d.Seq, Attempts: d.Attempts, State: rpc.Accepted}
 			if len(d.Payload) > limit {
@@ -36,25 +36,25 @@ func TestG01OversizedMessagesWaitForAnotherConsumer(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{MaxInFlight: 4, MaxDeliveries: 1})
 		small, large := ts.connect("small", 1), ts.connect("large", 1)
-		small.attachAll(sub, 1, 1000)
+		small.attachAll(attachments{sub: sub, links: 1, credit: 1000})
 		for range 20 {
-			small.publishN("jobs", 1, 200)
-			small.publishN("jobs", 1, 10)
+			small.publishN("jobs", bodySet{count: 1, size: 200})
+			small.publishN("jobs", bodySet{count: 1, size: 10})
 		}
-		if accepted, returned := small.consumeSmall(sub, 1, 100); accepted != 20 || returned != 20 {
+		if accepted, returned := small.consumeSmall(onLink{sub: sub, gen: 1}, 100); accepted != 20 || returned != 20 {
 			t.Fatalf("accepted %d and returned %d, want 20 each", accepted, returned)
 		}
 		want := &pb.Stall{Reason: rpc.StallTooLarge, Seq: 1, Count: 20, Size: 200, Limit: 100}
 		if got := ts.stats(sub).Stalls; len(got) != 1 || !proto.Equal(got[0], want) {
 			t.Errorf("why: %+v, want %+v", got, want)
 		}
-		small.publishN("jobs", 20, 10) // the small consumer always has fewest, and new messages wait for it
-		large.attachAll(sub, 1, 1000)
-		if accepted, _ := large.consumeSmall(sub, 1, 200); accepted < 20 {
+		small.publishN("jobs", bodySet{count: 20, size: 10}) // the small consumer always has fewest, and new messages wait for it
+		large.attachAll(attachments{sub: sub, links: 1, credit: 1000})
+		if accepted, _ := large.consumeSmall(onLink{sub: sub, gen: 1}, 200); accepted < 20 {
 			t.Errorf("the other consumer got %d messages, want at least 20", accepted)
 		}
-		small.consumeSmall(sub, 1, 100)
-		large.consumeSmall(sub, 1, 200)
+		small.consumeSmall(onLink{sub: sub, gen: 1}, 100)
+		large.consumeSmall(onLink{sub: sub, gen: 1}, 200)
 		if s := ts.stats(sub); s.Acknowledged != 60 || stalledBy(s) != rpc.StallEmpty {
 			t.Errorf("unexpected stats %+v", s)
 		}
@@ -66,12 +66,12 @@ func TestUndeliverableMessagesReachAnotherConsumer(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{MaxInFlight: 4})
 		a, b := ts.connect("a", 1), ts.connect("b", 1)
-		a.attachAll(sub, 1, 1000)
-		a.publishN("jobs", 20, 10)
+		a.attachAll(attachments{sub: sub, links: 1, credit: 1000})
+		a.publishN("jobs", bodySet{count: 20, size: 10})
 		for list := a.deliveries(); len(list) > 0; list = a.deliveries() {
-			a.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable, list...)
+			a.outcome(onLink{sub: sub, gen: 1}, rpc.Modified, rpc.FlagUndeliverable, list...)
 		}
-		b.attachAll(sub, 1, 1000)
+		b.attachAll(attachments{sub: sub, links: 1, credit: 1000})
 		wantSeqs(t, b, "1! 2! 3! 4!")
 	})
 }

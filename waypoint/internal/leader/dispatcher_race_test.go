@@ -15,13 +15,13 @@ func TestG04MessagesAcknowledgedDuringAReadAreNotResent(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 5)
+		c.attach(attachment{sub: sub, gen: 1, credit: 5})
 		p.publish("news", "1", "2", "3", "4", "5", "6", "7", "8")
 		d := wantSeqs(t, c, "1 2 3 4 5")
 		ts.restart()
 		c = ts.reconnect(c)
 		c.receive()
-		c.attach(sub, 1, 0, unackedOf(d...)...)
+		c.attach(attachment{sub: sub, gen: 1, credit: 0}, unackedOf(d...)...)
 		c.receive()
 		// Run the two halves of readNew with the outcomes in between.
 		var list []message.Message
@@ -33,7 +33,7 @@ func TestG04MessagesAcknowledgedDuringAReadAreNotResent(t *testing.T) {
 			list, _, _ = message.ReadPending(s.machine, sub, 1, 64)
 		})
 		ts.wait()
-		c.accept(sub, 1, d...)
+		c.accept(onLink{sub: sub, gen: 1}, d...)
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
 		c.receive()
 		ts.onLoop(func(s *leaderState) {
@@ -56,7 +56,7 @@ func TestG04OutcomesThatArriveDuringAReadAreCommitted(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 5)
+		c.attach(attachment{sub: sub, gen: 1, credit: 5})
 		p.publish("news", "1", "2", "3")
 		d := wantSeqs(t, c, "1 2 3")
 		ts.restart()
@@ -67,15 +67,15 @@ func TestG04OutcomesThatArriveDuringAReadAreCommitted(t *testing.T) {
 			ts.leader.reader.Do(message.NoUser, func(*shard.Machine) { <-gate })
 		}
 		ts.wait() // otherwise the link's user could get its turn first
-		c.accept(sub, 1, d[0])
-		c.accept(sub, 1, d[1])
+		c.accept(onLink{sub: sub, gen: 1}, d[0])
+		c.accept(onLink{sub: sub, gen: 1}, d[1])
 		close(gate)
 		ts.wait()
 		if n := ts.cursor(sub).Backlog.Messages; n != 1 {
 			t.Errorf("accepted two of three messages and received %q, but the backlog is %d", c.receive(), n)
 		}
-		c.attach(sub, 1, 5, unackedOf(d[2])...)
-		c.accept(sub, 1, d[2])
+		c.attach(attachment{sub: sub, gen: 1, credit: 5}, unackedOf(d[2])...)
+		c.accept(onLink{sub: sub, gen: 1}, d[2])
 		if n := ts.cursor(sub).Backlog.Messages; n != 0 {
 			t.Errorf("got backlog %d after accepting everything, want 0", n)
 		}

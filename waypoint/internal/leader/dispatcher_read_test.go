@@ -44,9 +44,9 @@ func TestG07ReadAheadChargesWhatItRetains(t *testing.T) {
 func TestClosedWindowReadsNothing(t *testing.T) {
 	withShard(t, func(c *Config) { c.CacheBytes = 1 }, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
-		ts.connect("r1", 1).publishN("news", 10, 1000)
+		ts.connect("r1", 1).publishN("news", bodySet{count: 10, size: 1000})
 		c := ts.connectWithoutWindow("r2")
-		c.attach(sub, 1, 100)
+		c.attach(attachment{sub: sub, gen: 1, credit: 100})
 		ts.wait()
 		if n := ts.leader.Status().ReadBytes; n != 0 {
 			t.Errorf("%d bytes are read ahead without a window", n)
@@ -72,10 +72,10 @@ func TestG15BacklogsShareReadMemory(t *testing.T) {
 		for range 4 {
 			subs = append(subs, ts.subscribe("news", model.Limits{}))
 		}
-		ts.connect("r1", 1).publishN("news", n, 2000)
+		ts.connect("r1", 1).publishN("news", bodySet{count: n, size: 2000})
 		c := ts.connectWithoutWindow("r2")
 		for _, sub := range subs {
-			c.attach(sub, 1, n)
+			c.attach(attachment{sub: sub, gen: 1, credit: n})
 		}
 		ts.wait()
 		c.send(&pb.DeliveryWindow{Bytes: 1 << 30})
@@ -115,10 +115,10 @@ func (ts *testShard) competeForReads() *fakeClient {
 	subs := []uint64{ts.subscribe("deep", limits), ts.subscribe("deep", limits)}
 	c := ts.connect("competitor", 1)
 	for range n / maxQuantumMessages {
-		c.publishN("deep", maxQuantumMessages, 1)
+		c.publishN("deep", bodySet{count: maxQuantumMessages, size: 1})
 	}
 	for _, sub := range subs {
-		c.attach(sub, 1, n)
+		c.attach(attachment{sub: sub, gen: 1, credit: n})
 	}
 	return c
 }
@@ -131,7 +131,7 @@ func TestG14LowCreditPassesDelayedMessagesWhileReadMemoryIsShort(t *testing.T) {
 		worker.publish("jobs", colored("red", 1))
 		ts.competeForReads()
 
-		worker.attachAll(sub, 1, 1)
+		worker.attachAll(attachments{sub: sub, links: 1, credit: 1})
 		ts.sleep(40 * readTime)
 		if len(worker.deliveries()) != 1 {
 			t.Error("the message behind 100 delayed ones was not delivered within 40 reads")
@@ -153,7 +153,7 @@ func TestG14ConsumersTakeTurnsWhileReadMemoryIsShort(t *testing.T) {
 		publisher.publish("jobs", colored("blue", 1))
 		blue.attachSelecting(sub, "blue", 1)
 		ts.sleep(time.Second)
-		blue.accept(sub, 1, blue.deliveries()...)
+		blue.accept(onLink{sub: sub, gen: 1}, blue.deliveries()...)
 		// The green consumer makes the scan pass the next blue message too.
 		publisher.attachSelecting(sub, "green", 1)
 		ts.sleep(time.Second)
@@ -183,7 +183,7 @@ func TestG15UsersTakeTurnsAtReadMemory(t *testing.T) {
 		ts.connect("r1", 1).publish("news", "1")
 		c := ts.connect("r2", 1)
 		for _, sub := range subs {
-			c.attach(sub, 1, 0)
+			c.attach(attachment{sub: sub, gen: 1, credit: 0})
 		}
 
 		gate := make(chan struct{})

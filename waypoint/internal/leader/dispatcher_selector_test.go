@@ -21,7 +21,7 @@ func (a *fakeClient) consumeAll(sub uint64) (all []uint64) {
 		for _, d := range list {
 			all = append(all, d.Seq)
 		}
-		a.accept(sub, 1, list...)
+		a.accept(onLink{sub: sub, gen: 1}, list...)
 	}
 	return all
 }
@@ -69,7 +69,7 @@ func TestG01QueueConsumersGetExactlyWhatTheySelect(t *testing.T) {
 			publish(ts.connect("p2", 1))
 			check(red, "red")
 			plain := ts.connect("plain", 1)
-			plain.attachAll(sub, 1, 1000)
+			plain.attachAll(attachments{sub: sub, links: 1, credit: 1000})
 			want["rest"] = slices.Sorted(slices.Values(append(want["green"], want["blue"]...)))
 			check(plain, "rest")
 			if s := ts.stats(sub); s.Acknowledged != 120 {

@@ -33,10 +33,17 @@ func byLink(list []rpc.Deliver) map[uint64][]rpc.Deliver {
 	return out
 }
 
+// attachments describes several links to one subscription, each with the same credit.
+type attachments struct {
+	sub    uint64
+	links  int
+	credit uint64
+}
+
 // attachAll attaches links with generations from 1 on, and then sends ReattachDone.
-func (a *fakeClient) attachAll(sub uint64, links int, credit uint64) {
-	for i := range links {
-		a.attach(sub, uint64(i)+1, credit)
+func (a *fakeClient) attachAll(all attachments) {
+	for i := range all.links {
+		a.attach(attachment{sub: all.sub, gen: uint64(i) + 1, credit: all.credit})
 	}
 	a.send(&pb.ReattachDone{})
 }
@@ -46,10 +53,10 @@ func TestSharedBalancesLinks(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{})
 		p, a, b := ts.connect("p", 1), ts.connect("a", 1), ts.connect("b", 1)
-		p.publishN("jobs", 2, 10) // before any link attaches
-		a.attachAll(sub, 2, 100)
-		b.attachAll(sub, 1, 100)
-		p.publishN("jobs", 28, 10)
+		p.publishN("jobs", bodySet{count: 2, size: 10}) // before any link attaches
+		a.attachAll(attachments{sub: sub, links: 2, credit: 100})
+		b.attachAll(attachments{sub: sub, links: 1, credit: 100})
+		p.publishN("jobs", bodySet{count: 28, size: 10})
 		fromA, fromB := byLink(a.deliveries()), b.deliveries()
 		seen := map[uint64]bool{}
 		for _, d := range slices.Concat(fromA[1], fromA[2], fromB) {
@@ -63,8 +70,8 @@ func TestSharedBalancesLinks(t *testing.T) {
 		}
 		// A link that settles gets the new messages.
 		for range 20 {
-			b.accept(sub, 1, fromB...)
-			p.publishN("jobs", 1, 10)
+			b.accept(onLink{sub: sub, gen: 1}, fromB...)
+			p.publishN("jobs", bodySet{count: 1, size: 10})
 			fromB = b.deliveries()
 			if len(fromB) != 1 {
 				t.Fatalf("the link with the fewest unsettled deliveries did not get the message")
@@ -73,9 +80,9 @@ func TestSharedBalancesLinks(t *testing.T) {
 		if more := a.deliveries(); len(more) > 0 {
 			t.Errorf("links that settle nothing got %d more messages", len(more))
 		}
-		b.accept(sub, 1, fromB...)
-		a.accept(sub, 1, fromA[1]...)
-		a.accept(sub, 2, fromA[2]...)
+		b.accept(onLink{sub: sub, gen: 1}, fromB...)
+		a.accept(onLink{sub: sub, gen: 1}, fromA[1]...)
+		a.accept(onLink{sub: sub, gen: 2}, fromA[2]...)
 		ts.wait()
 		if cur := ts.cursor(sub); cur.Backlog.Messages != 0 || cur.Acknowledged.Messages != 50 {
 			t.Errorf("unexpected cursor %+v", cur)
@@ -88,10 +95,10 @@ func TestG14MaxInFlightIsPerConsumer(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{MaxInFlight: 10})
 		a := ts.connect("a", 1)
-		a.attachAll(sub, 1, 1000)
-		a.publishN("jobs", 100, 10)
+		a.attachAll(attachments{sub: sub, links: 1, credit: 1000})
+		a.publishN("jobs", bodySet{count: 100, size: 10})
 		first := a.deliveries()
-		a.attach(sub, 2, 1000)
+		a.attach(attachment{sub: sub, gen: 2, credit: 1000})
 		second := a.deliveries()
 		if len(first) != 10 || len(second) != 10 {
 			t.Fatalf("the links got %d and %d deliveries, want 10 each", len(first), len(second))
@@ -102,7 +109,7 @@ func TestG14MaxInFlightIsPerConsumer(t *testing.T) {
 			if len(inFlight) == 0 || len(inFlight) > 20 {
 				t.Fatalf("%d deliveries in flight after %d acknowledgements, want 1 to 20", len(inFlight), acked)
 			}
-			a.accept(sub, inFlight[0].Gen, inFlight[0])
+			a.accept(onLink{sub: sub, gen: inFlight[0].Gen}, inFlight[0])
 			acked++
 			inFlight = append(inFlight[1:], a.deliveries()...)
 		}
@@ -114,12 +121,12 @@ func TestSharedLinkHandsOverItsDeliveriesOnDetach(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{})
 		a := ts.connect("a", 1)
-		a.attachAll(sub, 1, 1)
+		a.attachAll(attachments{sub: sub, links: 1, credit: 1})
 		a.publish("jobs", "one")
 		wantSeqs(t, a, "1")
 		before := ts.raft.count()
 		for gen := uint64(2); gen < 100; gen++ {
-			a.attach(sub, gen, 1)
+			a.attach(attachment{sub: sub, gen: gen, credit: 1})
 			a.send(&pb.Detach{Sub: sub, Gen: gen - 1})
 			a.want(fmt.Sprintf("attached 1.%d backlog 1", gen), fmt.Sprintf("detached 1.%d", gen-1),
 				fmt.Sprintf("deliver 1.%d #1 one again", gen))
@@ -129,7 +136,7 @@ func TestSharedLinkHandsOverItsDeliveriesOnDetach(t *testing.T) {
 		}
 		// A detach waits for the link's outcomes to be committed.
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
-		a.accept(sub, 99, rpc.Deliver{Seq: 1})
+		a.accept(onLink{sub: sub, gen: 99}, rpc.Deliver{Seq: 1})
 		a.send(&pb.Detach{Sub: sub, Gen: 99})
 		a.want()
 		ts.raft.release()
@@ -145,7 +152,7 @@ func TestSharedLinkHandsOverItsDeliveriesOnDetach(t *testing.T) {
 		ts.restart()
 		a = ts.reconnect(a)
 		a.receive()
-		a.attachAll(sub, 1, 1)
+		a.attachAll(attachments{sub: sub, links: 1, credit: 1})
 		a.want("attached 1.1 backlog 1", "deliver 1.1 #2 two")
 		// A message that was dispatched stays flagged.
 		a.send(&pb.Detach{Sub: sub, Gen: 1})
@@ -153,7 +160,7 @@ func TestSharedLinkHandsOverItsDeliveriesOnDetach(t *testing.T) {
 		ts.restart()
 		a = ts.reconnect(a)
 		a.receive()
-		a.attachAll(sub, 1, 1)
+		a.attachAll(attachments{sub: sub, links: 1, credit: 1})
 		a.want("attached 1.1 backlog 1", "deliver 1.1 #2 two again")
 	})
 }
@@ -163,9 +170,9 @@ func TestG12PlannedStopKeepsTheOrderOfAQueue(t *testing.T) {
 	withShard(t, func(c *Config) { c.Meta = &fakeMeta{} }, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{})
 		a := ts.connect("a", 1)
-		a.attachAll(sub, 1, 1)
+		a.attachAll(attachments{sub: sub, links: 1, credit: 1})
 		a.publish("jobs", "one", "two", "three")
-		a.accept(sub, 1, a.deliveries()...)
+		a.accept(onLink{sub: sub, gen: 1}, a.deliveries()...)
 		a.send(&pb.Detach{Sub: sub, Gen: 1})
 		a.want("committed 1.1 1", "detached 1.1")
 		a.disconnect()
@@ -175,7 +182,7 @@ func TestG12PlannedStopKeepsTheOrderOfAQueue(t *testing.T) {
 
 		b := ts.connect("b", 1)
 		b.receive()
-		b.attachAll(sub, 1, 10)
+		b.attachAll(attachments{sub: sub, links: 1, credit: 10})
 		b.want("attached 1.1 backlog 2", "deliver 1.1 #2 two", "deliver 1.1 #3 three")
 	})
 }
@@ -186,8 +193,8 @@ func TestRouterKeepsSharedDeliveriesUntilItReattaches(t *testing.T) {
 	withShard(t, func(c *Config) { c.Meta = g }, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{})
 		a, b := ts.connect("a", 1), ts.connect("b", 1)
-		a.attachAll(sub, 2, 2)
-		b.attachAll(sub, 1, 0)
+		a.attachAll(attachments{sub: sub, links: 2, credit: 2})
+		b.attachAll(attachments{sub: sub, links: 1, credit: 0})
 		a.publish("jobs", "one", "two", "three", "four")
 		got := byLink(a.deliveries())
 		a.disconnect()
@@ -197,9 +204,9 @@ func TestRouterKeepsSharedDeliveriesUntilItReattaches(t *testing.T) {
 		wantSeqs(t, b, "5")
 		// Link 1 has both messages. Link 2 lost one in transit and settles the other.
 		a = ts.reconnect(a)
-		a.attach(sub, 1, 0, unackedOf(got[1]...)...)
+		a.attach(attachment{sub: sub, gen: 1, credit: 0}, unackedOf(got[1]...)...)
 		a.send(&pb.Attach{Sub: sub, Gen: 2, Unacked: unackedOf(got[2][1])})
-		a.accept(sub, 2, got[2][1])
+		a.accept(onLink{sub: sub, gen: 2}, got[2][1])
 		if more := byLink(a.deliveries()); len(more) != 0 {
 			t.Errorf("got %+v", more)
 		}
@@ -225,19 +232,19 @@ func TestG04NewLeaderHoldsOldSharedMessagesForTheirRouters(t *testing.T) {
 	withShard(t, func(c *Config) { c.Meta = g }, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{})
 		a, b := ts.connect("a", 1), ts.connect("b", 7)
-		a.attachAll(sub, 1, 3)
-		b.attachAll(sub, 1, 3)
-		a.publishN("jobs", 8, 10)
+		a.attachAll(attachments{sub: sub, links: 1, credit: 3})
+		b.attachAll(attachments{sub: sub, links: 1, credit: 3})
+		a.publishN("jobs", bodySet{count: 8, size: 10})
 		fromA, fromB := a.deliveries(), b.deliveries()
 		if len(fromA) != 3 || len(fromB) != 3 {
 			t.Fatalf("got %d and %d deliveries, want 3 each", len(fromA), len(fromB))
 		}
 		ts.restart()
 		a = ts.reconnect(a)
-		a.attach(sub, 1, 10, unackedOf(fromA...)...)
+		a.attach(attachment{sub: sub, gen: 1, credit: 10}, unackedOf(fromA...)...)
 		a.send(&pb.ReattachDone{})
-		a.accept(sub, 1, fromA[0])
-		a.publishN("jobs", 1, 10)
+		a.accept(onLink{sub: sub, gen: 1}, fromA[0])
+		a.publishN("jobs", bodySet{count: 1, size: 10})
 		wantSeqs(t, a, "9")
 		time.Sleep(10 * time.Second) // b still has its lease
 		wantSeqs(t, a, "")
@@ -253,10 +260,10 @@ func TestG04NewLeaderHoldsOldSharedMessagesForTheirRouters(t *testing.T) {
 		// b returns after all. Its outcomes for messages that went to other links are ignored, but it retains the one
 		// that no link has.
 		b = ts.reconnect(b)
-		a.outcome(sub, 1, rpc.Released, 0, rest[2])
+		a.outcome(onLink{sub: sub, gen: 1}, rpc.Released, 0, rest[2])
 		a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 0})
-		b.attach(sub, 1, 0, unackedOf(fromB...)...)
-		b.accept(sub, 1, fromB...)
+		b.attach(attachment{sub: sub, gen: 1, credit: 0}, unackedOf(fromB...)...)
+		b.accept(onLink{sub: sub, gen: 1}, fromB...)
 		ts.wait()
 		if cur := ts.cursor(sub); cur.Acknowledged.Messages > 2 {
 			t.Errorf("unexpected cursor %+v", cur)
@@ -271,8 +278,8 @@ func TestQueueExpiresIfItsLastConsumerLeftDuringALeaderChange(t *testing.T) {
 		limits := model.Limits{ExpiresAfterMS: 60_000}
 		abandoned := ts.subscribeShared("abandoned", limits)
 		held := ts.subscribeShared("held", limits)
-		ts.connect("returns", 1).attach(abandoned, 1, 1)
-		ts.connect("cut-off", 1).attach(held, 1, 1)
+		ts.connect("returns", 1).attach(attachment{sub: abandoned, gen: 1, credit: 1})
+		ts.connect("cut-off", 1).attach(attachment{sub: held, gen: 1, credit: 1})
 		ts.wait()
 
 		ts.depose()
@@ -311,10 +318,10 @@ func TestIdleSubscriptionIsReportedAndEndsOnlyIfStillIdle(t *testing.T) {
 		}
 		for gen := range uint64(6) {
 			idle()
-			a.attach(used, gen+1, 1)
+			a.attach(attachment{sub: used, gen: gen + 1, credit: 1})
 			a.publish("used", "something")
 			got := a.deliveries()
-			a.accept(used, gen+1, got...)
+			a.accept(onLink{sub: used, gen: gen + 1}, got...)
 			a.send(&pb.Detach{Sub: used, Gen: gen + 1})
 			time.Sleep(10 * time.Second)
 		}
@@ -329,7 +336,7 @@ func TestIdleSubscriptionIsReportedAndEndsOnlyIfStillIdle(t *testing.T) {
 			t.Errorf("got refusals %+v, want only the subscription that has a backlog now", out.Refused)
 		}
 		// EndEmpty, unlike EndIdle, ignores links.
-		a.attach(forever, 1, 1)
+		a.attach(attachment{sub: forever, gen: 1, credit: 1})
 		ts.wait()
 		ts.request(&pb.UpdateCursorsRequest{EndIdle: []uint64{forever}, EndEmpty: []uint64{backlog}}, out)
 		if len(out.Refused) != 2 {
@@ -393,16 +400,16 @@ func TestRouterThatHasNotReattachedIsReportedAsTheStall(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{MaxInFlight: 1})
 		a, b := ts.connect("a", 1), ts.connect("b", 1)
-		a.attachAll(sub, 1, 1)
-		b.publishN("jobs", 6, 10)
+		a.attachAll(attachments{sub: sub, links: 1, credit: 1})
+		b.publishN("jobs", bodySet{count: 6, size: 10})
 		wantSeqs(t, a, "1")
 		for _, seq := range []uint64{3, 5} {
 			ts.dropMessages(&pb.DropMessagesRequest{Sub: sub, Seq: seq})
 		}
 		ts.restart()
 		b = ts.reconnect(b)
-		b.attachAll(sub, 1, 10)
-		b.publishN("jobs", 1, 10)
+		b.attachAll(attachments{sub: sub, links: 1, credit: 10})
+		b.publishN("jobs", bodySet{count: 1, size: 10})
 		if s := ts.stats(sub); stalledBy(s) != rpc.StallAwaitingRouter {
 			t.Errorf("unexpected stats %+v", s)
 		}

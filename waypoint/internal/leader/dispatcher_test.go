@@ -58,7 +58,7 @@ func TestAcksMergeIntoRanges(t *testing.T) {
 		sub := ts.subscribe("news", model.Limits{})
 		ts.subscribe("other", model.Limits{})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 100)
+		c.attach(attachment{sub: sub, gen: 1, credit: 100})
 		for range 10 {
 			p.publish("news", "x")
 			p.publish("other", "y")
@@ -67,7 +67,7 @@ func TestAcksMergeIntoRanges(t *testing.T) {
 		if len(list) != 10 {
 			t.Fatalf("%d deliveries", len(list))
 		}
-		c.accept(sub, 1, append(list[5:10:10], list[0], list[1], list[3])...)
+		c.accept(onLink{sub: sub, gen: 1}, append(list[5:10:10], list[0], list[1], list[3])...)
 		last := ts.raft.all()[ts.raft.count()-1]
 		if len(last.Ack) != 1 || len(last.Ack[0].Ranges) != 3 {
 			t.Fatalf("got acks %+v, want one with three ranges", last.Ack)
@@ -79,8 +79,8 @@ func TestMaxInFlightBoundsDeliveriesAndRangesAboveTheFloor(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxInFlight: 3})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 1000)
-		p.publishN("news", 20, 10)
+		c.attach(attachment{sub: sub, gen: 1, credit: 1000})
+		p.publishN("news", bodySet{count: 20, size: 10})
 		d := wantSeqs(t, c, "1 2 3")
 		if s := ts.stats(sub); stalledBy(s) != rpc.StallUnacked {
 			t.Fatalf("got stall %q, want unacknowledged deliveries", stalledBy(s))
@@ -88,7 +88,7 @@ func TestMaxInFlightBoundsDeliveriesAndRangesAboveTheFloor(t *testing.T) {
 		// Acknowledge later messages while the first stays unsettled, until there are too many ranges.
 		total := 3
 		for range 20 {
-			c.accept(sub, 1, d[len(d)-1])
+			c.accept(onLink{sub: sub, gen: 1}, d[len(d)-1])
 			more := c.deliveries()
 			if len(more) == 0 {
 				break
@@ -100,7 +100,7 @@ func TestMaxInFlightBoundsDeliveriesAndRangesAboveTheFloor(t *testing.T) {
 			t.Fatalf("got %d ranges above the floor, want at most 6", cur.Ranges)
 		}
 		// Parked messages count too, because each could be followed by a range.
-		c.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable, d[0], d[1])
+		c.outcome(onLink{sub: sub, gen: 1}, rpc.Modified, rpc.FlagUndeliverable, d[0], d[1])
 		c.deliveries()
 	})
 }
@@ -110,8 +110,8 @@ func TestG14OneOpenMessageStopsNothing(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxInFlight: 5})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 1000)
-		p.publishN("news", 200, 10)
+		c.attach(attachment{sub: sub, gen: 1, credit: 1000})
+		p.publishN("news", bodySet{count: 200, size: 10})
 		var first *rpc.Deliver
 		gen, peak := uint64(1), 0
 		rounds := func() {
@@ -125,9 +125,9 @@ func TestG14OneOpenMessageStopsNothing(t *testing.T) {
 					case d.Seq == 1:
 						first = &list[i]
 					case d.Seq%2 == 1:
-						c.outcome(sub, gen, rpc.Rejected, 0, d)
+						c.outcome(onLink{sub: sub, gen: gen}, rpc.Rejected, 0, d)
 					default:
-						c.accept(sub, gen, d)
+						c.accept(onLink{sub: sub, gen: gen}, d)
 					}
 				}
 				peak = max(peak, ts.cursor(sub).Ranges)
@@ -141,12 +141,12 @@ func TestG14OneOpenMessageStopsNothing(t *testing.T) {
 		ts.restart()
 		gen, first = 2, nil
 		c = ts.reconnect(c)
-		c.attach(sub, gen, 1000)
+		c.attach(attachment{sub: sub, gen: gen, credit: 1000})
 		rounds()
 		if first == nil || peak != 1 {
 			t.Fatalf("after the leader change: got first delivery %v, %d ranges and stats %+v", first, peak, ts.stats(sub))
 		}
-		c.accept(sub, gen, *first)
+		c.accept(onLink{sub: sub, gen: gen}, *first)
 		rounds()
 		if cur := ts.cursor(sub); cur.Ranges != 0 || ts.stats(sub).Messages != 0 {
 			t.Fatalf("got %d ranges and stats %+v", cur.Ranges, ts.stats(sub))
@@ -159,8 +159,8 @@ func TestG14RefusedMessagesStopNothing(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxInFlight: 5})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 1000)
-		p.publishN("news", 200, 10)
+		c.attach(attachment{sub: sub, gen: 1, credit: 1000})
+		p.publishN("news", bodySet{count: 200, size: 10})
 		for {
 			list := c.deliveries()
 			if len(list) == 0 {
@@ -168,9 +168,9 @@ func TestG14RefusedMessagesStopNothing(t *testing.T) {
 			}
 			for _, d := range list {
 				if d.Seq%2 == 1 {
-					c.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable, d)
+					c.outcome(onLink{sub: sub, gen: 1}, rpc.Modified, rpc.FlagUndeliverable, d)
 				} else {
-					c.accept(sub, 1, d)
+					c.accept(onLink{sub: sub, gen: 1}, d)
 				}
 			}
 		}
@@ -185,11 +185,11 @@ func TestDeliveryWindowBoundsBytesAndIsSharedFairly(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		one, two := ts.subscribe("a", model.Limits{}), ts.subscribe("b", model.Limits{})
 		p := ts.connect("r1", 1)
-		p.publishN("a", 100, 1000)
-		p.publishN("b", 100, 1000)
+		p.publishN("a", bodySet{count: 100, size: 1000})
+		p.publishN("b", bodySet{count: 100, size: 1000})
 		c := ts.connectWithoutWindow("r2")
-		c.attach(one, 1, 1000)
-		c.attach(two, 1, 1000)
+		c.attach(attachment{sub: one, gen: 1, credit: 1000})
+		c.attach(attachment{sub: two, gen: 1, credit: 1000})
 		if n := len(c.deliveries()); n != 0 {
 			t.Fatalf("got %d deliveries without a window", n)
 		}
@@ -222,10 +222,10 @@ func TestG04ManyUnackedAreNotRedelivered(t *testing.T) {
 		const many = 4000
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 2 * many, MaxInFlight: many})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, many)
+		c.attach(attachment{sub: sub, gen: 1, credit: many})
 		var d []rpc.Deliver
 		for range many / 100 {
-			p.publishN("news", 100, 10)
+			p.publishN("news", bodySet{count: 100, size: 10})
 			d = append(d, c.deliveries()...)
 		}
 		if len(d) != many {
@@ -235,7 +235,7 @@ func TestG04ManyUnackedAreNotRedelivered(t *testing.T) {
 		c = ts.reconnect(c)
 		c.receive()
 		c.send(&pb.Attach{Sub: sub, Gen: 1, Credit: 2 * many, Unacked: unackedOf(d...)})
-		c.accept(sub, 1, d...)
+		c.accept(onLink{sub: sub, gen: 1}, d...)
 		if again := c.deliveries(); len(again) != 0 {
 			t.Errorf("%d of %d messages were redelivered", len(again), many)
 		}
@@ -251,7 +251,7 @@ func TestOutcomesOfPreviousGenerationCount(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 3)
+		c.attach(attachment{sub: sub, gen: 1, credit: 3})
 		p.publish("news", "1", "2", "3", "4")
 		d := wantSeqs(t, c, "1 2 3")
 		ts.restart()
@@ -277,11 +277,11 @@ func TestReattachInANewSessionResendsOnlyWhatWasLost(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 4)
+		c.attach(attachment{sub: sub, gen: 1, credit: 4})
 		p.publish("news", "1", "2", "3", "4", "5")
 		d := wantSeqs(t, c, "1 2 3 4")
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
-		c.accept(sub, 1, d[0])
+		c.accept(onLink{sub: sub, gen: 1}, d[0])
 		c.disconnect()
 		if s := ts.stats(sub); s.Router != "" || s.InFlight != 4 || stalledBy(s) != rpc.StallNoConsumer || ts.leader.Status().Attached != 0 {
 			t.Fatalf("unexpected stats %+v or status %+v", s, ts.leader.Status())
@@ -290,8 +290,8 @@ func TestReattachInANewSessionResendsOnlyWhatWasLost(t *testing.T) {
 		ts.raft.release()
 		c.send(&pb.DeliveryWindow{Bytes: 1 << 40})
 		c.receive()
-		c.attach(sub, 1, 1, unackedOf(d[0], d[2])...)
-		c.accept(sub, 1, d[0])
+		c.attach(attachment{sub: sub, gen: 1, credit: 1}, unackedOf(d[0], d[2])...)
+		c.accept(onLink{sub: sub, gen: 1}, d[0])
 		c.want("attached 1.1 backlog 4", "deliver 1.1 #2 2", "ignored 1.1 1")
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 5})
 		wantSeqs(t, c, "2 4 5")
@@ -303,10 +303,10 @@ func TestHighWaterMarkIsCommittedFirst(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 1<<40)
+		c.attach(attachment{sub: sub, gen: 1, credit: 1 << 40})
 		entries := ts.raft.count()
 		for range 100 {
-			p.publishN("news", 50, 10)
+			p.publishN("news", bodySet{count: 50, size: 10})
 			d := c.deliveries()
 			if len(d) != 50 {
 				t.Fatalf("%d deliveries", len(d))
@@ -314,16 +314,16 @@ func TestHighWaterMarkIsCommittedFirst(t *testing.T) {
 			if mark := ts.cursor(sub).HighWaterMark; d[49].Seq > mark {
 				t.Fatalf("delivered %d, above the high-water mark %d", d[49].Seq, mark)
 			}
-			c.accept(sub, 1, d...)
+			c.accept(onLink{sub: sub, gen: 1}, d...)
 		}
 		if n := ts.raft.count() - entries; n != 200 {
 			t.Errorf("got %d commands for 100 publishes and 100 acknowledgements, want 200", n)
 		}
 		late := ts.subscribe("news", model.Limits{})
-		p.publishN("news", 20_000, 10)
+		p.publishN("news", bodySet{count: 20_000, size: 10})
 		entries = ts.raft.count()
 		o := ts.connect("r3", 1)
-		o.attach(late, 1, 1<<40)
+		o.attach(attachment{sub: late, gen: 1, credit: 1 << 40})
 		next := uint64(5001)
 		for next <= 25_000 {
 			d := o.deliveries()
@@ -339,7 +339,7 @@ func TestHighWaterMarkIsCommittedFirst(t *testing.T) {
 			if mark := ts.cursor(late).HighWaterMark; next-1 > mark {
 				t.Fatalf("delivered %d, above the high-water mark %d", next-1, mark)
 			}
-			o.accept(late, 1, d...)
+			o.accept(onLink{sub: late, gen: 1}, d...)
 		}
 		if n := ts.raft.count() - entries; n > 30 {
 			t.Errorf("got %d commands for 20 rounds of acknowledgements, want at most 30", n)
@@ -353,8 +353,8 @@ func TestHighWaterMarkNeedsNoTimer(t *testing.T) {
 		withShard(t, func(c *Config) { c.CacheBytes = cacheBytes }, func(t *testing.T, ts *testShard) {
 			sub := ts.subscribe("news", model.Limits{MaxInFlight: 100_000})
 			p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-			c.attach(sub, 1, 0)
-			p.publishN("news", 5000, 10)
+			c.attach(attachment{sub: sub, gen: 1, credit: 0})
+			p.publishN("news", bodySet{count: 5000, size: 10})
 			began := time.Now()
 			c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 1 << 40})
 			if n := len(c.deliveries()); n != 5000 || time.Since(began) > 0 {
@@ -369,8 +369,8 @@ func TestG03RedeliveriesPrecedeNewMessagesInOrder(t *testing.T) {
 	withShard(t, func(c *Config) { c.CacheBytes = 20_000 }, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxInFlight: 200})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		p.publishN("news", 3000, 100)
-		c.attach(sub, 1, 1<<40)
+		p.publishN("news", bodySet{count: 3000, size: 100})
+		c.attach(attachment{sub: sub, gen: 1, credit: 1 << 40})
 		high, acked := uint64(0), map[uint64]bool{}
 		released := map[uint64]uint32{} // by seq, the expected number of attempts
 		for len(acked) < 3000 {
@@ -424,10 +424,10 @@ func TestIdleCursorsCostNothing(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		for range 200 {
-			c.attach(ts.subscribe("news", model.Limits{}), 1, 0)
+			c.attach(attachment{sub: ts.subscribe("news", model.Limits{}), gen: 1, credit: 0})
 		}
 		busy := ts.subscribe("news", model.Limits{})
-		c.attach(busy, 1, 10)
+		c.attach(attachment{sub: busy, gen: 1, credit: 10})
 		c.deliveries()
 		bytes := ts.raft.size()
 		p.publish("news", "1")
@@ -453,13 +453,13 @@ func TestLongReplayDoesNotDelayALiveConsumer(t *testing.T) {
 		replay := ts.subscribe("old", model.Limits{MaxInFlight: 100_000})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		for range 20 {
-			p.publishN("old", 1000, 1000)
+			p.publishN("old", bodySet{count: 1000, size: 1000})
 		}
 		live := ts.subscribe("new", model.Limits{})
-		c.attach(live, 1, 1000)
+		c.attach(attachment{sub: live, gen: 1, credit: 1000})
 		c.deliveries()
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
-		c.attach(replay, 1, 1<<40)
+		c.attach(attachment{sub: replay, gen: 1, credit: 1 << 40})
 		p.publish("new", "x")
 		ts.raft.release()
 		list := c.deliveries()
@@ -483,10 +483,10 @@ func TestReadsAreBounded(t *testing.T) {
 			subs = append(subs, ts.subscribe("news", model.Limits{MaxInFlight: 100_000}))
 		}
 		p := ts.connect("r1", 1)
-		p.publishN("news", 500, 2000)
+		p.publishN("news", bodySet{count: 500, size: 2000})
 		c := ts.connectWithoutWindow("r2")
 		for _, sub := range subs {
-			c.attach(sub, 1, 1<<40)
+			c.attach(attachment{sub: sub, gen: 1, credit: 1 << 40})
 		}
 		got := 0
 		for window := uint64(0); got < 30*500; window += 100_000 {
@@ -511,10 +511,10 @@ func TestLinkGetsSignificantStatusChangesOncePerSecond(t *testing.T) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 100})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.receive()
-		c.attach(sub, 1, 0)
+		c.attach(attachment{sub: sub, gen: 1, credit: 0})
 		c.want("attached 1.1 backlog 0")
 		for range 10 {
-			p.publishN("news", 5, 10)
+			p.publishN("news", bodySet{count: 5, size: 10})
 		}
 		c.want()
 		time.Sleep(1500 * time.Millisecond)
@@ -522,7 +522,7 @@ func TestLinkGetsSignificantStatusChangesOncePerSecond(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		c.want()
 		for range 8 { // each change is significant
-			p.publishN("news", 5, 10)
+			p.publishN("news", bodySet{count: 5, size: 10})
 			time.Sleep(250 * time.Millisecond)
 		}
 		if got := strings.Split(c.receive(), "\n"); len(got) < 2 || len(got) > 3 {
@@ -530,10 +530,10 @@ func TestLinkGetsSignificantStatusChangesOncePerSecond(t *testing.T) {
 		}
 		time.Sleep(3 * time.Second)
 		c.receive()
-		p.publishN("news", 2, 10) // not significant
+		p.publishN("news", bodySet{count: 2, size: 10}) // not significant
 		time.Sleep(3 * time.Second)
 		c.want()
-		p.publishN("news", 100, 10)
+		p.publishN("news", bodySet{count: 100, size: 10})
 		time.Sleep(3 * time.Second)
 		c.want("status 1.1 backlog 100 gap 92")
 		ts.setLimits(sub, model.Limits{MaxMessages: 50})
@@ -549,7 +549,7 @@ func TestFailedProposalEndsEpoch(t *testing.T) {
 		c := ts.connect("r2", 1)
 		c.receive()
 		ts.raft.set(func(f *fakeRaft) { f.fail = raft.ErrVoid })
-		c.attach(sub, 1, 10)
+		c.attach(attachment{sub: sub, gen: 1, credit: 10})
 		c.want()
 		if c.closeReason() == "" || ts.leader.Status().Leading {
 			t.Fatal("the epoch has not ended")
@@ -558,7 +558,7 @@ func TestFailedProposalEndsEpoch(t *testing.T) {
 		ts.lead() // a new epoch in the same term
 		c = ts.reconnect(c)
 		c.receive()
-		c.attach(sub, 1, 10)
+		c.attach(attachment{sub: sub, gen: 1, credit: 10})
 		c.want("attached 1.1 backlog 0")
 	})
 }

@@ -40,7 +40,7 @@ func TestG17EarlyErasureIsLoggedOnce(t *testing.T) {
 			ts.subscribe("orders", model.Limits{MaxMessages: 1, KeepDroppedMS: 3_600_000, KeepDroppedBytes: 1000})
 			router := ts.connect("r1", 1)
 			for range 3 {
-				router.publishN("orders", 20, 36)
+				router.publishN("orders", bodySet{count: 20, size: 36})
 				time.Sleep(5 * time.Second)
 			}
 			if want := min(len(shortage), 1); len(logged) != want {

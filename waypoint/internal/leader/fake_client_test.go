@@ -186,23 +186,32 @@ func (a *fakeClient) publish(address string, bodies ...string) {
 	a.send(p)
 }
 
-// publishN publishes n bodies of the given size, each starting with its number.
-func (a *fakeClient) publishN(address string, n, size int) {
+// bodySet describes count message bodies of size bytes each.
+type bodySet struct{ count, size int }
+
+// publishN publishes the bodies, each starting with its number.
+func (a *fakeClient) publishN(address string, set bodySet) {
 	var bodies []string
-	for i := range n {
+	for i := range set.count {
 		b := fmt.Sprintf("%d.", a.n+uint64(i)+1)
-		bodies = append(bodies, b+strings.Repeat("x", max(0, size-len(b))))
+		bodies = append(bodies, b+strings.Repeat("x", max(0, set.size-len(b))))
 	}
 	a.publish(address, bodies...)
 }
 
-func (a *fakeClient) attach(sub, gen, credit uint64, held ...*pb.UnackedDelivery) {
-	a.send(&pb.Attach{Sub: sub, Gen: gen, Credit: credit, Unacked: held})
+// attachment describes a link that a router attaches. gen is the generation, which identifies the link within the subscription.
+type attachment struct{ sub, gen, credit uint64 }
+
+func (a *fakeClient) attach(l attachment, held ...*pb.UnackedDelivery) {
+	a.send(&pb.Attach{Sub: l.sub, Gen: l.gen, Credit: l.credit, Unacked: held})
 }
 
+// onLink identifies an attached link by its subscription and generation.
+type onLink struct{ sub, gen uint64 }
+
 // outcome sends the same outcome for each delivery.
-func (a *fakeClient) outcome(sub, gen uint64, state rpc.OutcomeState, flags uint8, list ...rpc.Deliver) {
-	o := &rpc.Outcome{Sub: sub, Gen: gen}
+func (a *fakeClient) outcome(l onLink, state rpc.OutcomeState, flags uint8, list ...rpc.Deliver) {
+	o := &rpc.Outcome{Sub: l.sub, Gen: l.gen}
 	for _, d := range list {
 		item := rpc.OutcomeItem{Seq: d.Seq, Attempts: d.Attempts, State: state, Flags: flags}
 		o.Items = append(o.Items, item)
@@ -210,8 +219,8 @@ func (a *fakeClient) outcome(sub, gen uint64, state rpc.OutcomeState, flags uint
 	a.send(o)
 }
 
-func (a *fakeClient) accept(sub, gen uint64, list ...rpc.Deliver) {
-	a.outcome(sub, gen, rpc.Accepted, 0, list...)
+func (a *fakeClient) accept(l onLink, list ...rpc.Deliver) {
+	a.outcome(l, rpc.Accepted, 0, list...)
 }
 
 func showPressure(p rpc.Pressure) string {

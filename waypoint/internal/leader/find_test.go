@@ -56,13 +56,13 @@ func TestG17FindReportsEachSubscription(t *testing.T) {
 		c.publish("n.a", colored("red", 1), colored("blue", 1))
 		c.publish("n.b", colored("red", 1))
 		ts.subscribeOwned("n.a", "late")
-		c.attach(consumed, 1, 2)
-		c.accept(consumed, 1, wantSeqs(t, c, "1 2")[0])
+		c.attach(attachment{sub: consumed, gen: 1, credit: 2})
+		c.accept(onLink{sub: consumed, gen: 1}, wantSeqs(t, c, "1 2")[0])
 		ts.wantFindings(findColor("blue"), "2 s1 in-flight", "2 s2 waiting", "2 s3 waiting", "2 s4 waiting", "2 s5 not-for-it")
 
 		// Once its topic is trimmed, only the selector tells that s4 did not get the red message.
-		c.attach(blue, 1, 1)
-		c.accept(blue, 1, wantSeqs(t, c, "2")...)
+		c.attach(attachment{sub: blue, gen: 1, credit: 1})
+		c.accept(onLink{sub: blue, gen: 1}, wantSeqs(t, c, "2")...)
 		ts.sleep(10 * time.Second)
 		red := []string{"1 s1 acknowledged", "1 s2 dropped max-messages recoverable", "1 s3 waiting", "1 s4 not-for-it", "1 s5 not-for-it"}
 		ts.wantFindings(findColor("red"), red...)
@@ -89,8 +89,8 @@ func TestG17FindClaimsNoMoreThanTheShardKnows(t *testing.T) {
 		c.publish("n.a", "1")
 		c.publish("other", "2")
 		c.publish("n.a", withTTL(time.Second), colored("red", 1))
-		c.attach(sub, 1, 1)
-		c.accept(sub, 1, wantSeqs(t, c, "4")...)
+		c.attach(attachment{sub: sub, gen: 1, credit: 1})
+		c.accept(onLink{sub: sub, gen: 1}, wantSeqs(t, c, "4")...)
 		ts.sleep(10 * time.Second)
 		ts.wantFindings(findSeq(1), "1 s1 dropped max-messages recoverable")
 		ts.wantFindings(findSeq(2), "2 s1 not-for-it")
@@ -124,7 +124,7 @@ func TestFindSearchesALargeHistoryInPages(t *testing.T) {
 		ts.retain("n.#", model.Limits{})
 		c := ts.connect("r1", 1)
 		for range 30 {
-			c.publishN("n.a", 10, 60<<10)
+			c.publishN("n.a", bodySet{count: 10, size: 60 << 10})
 		}
 		c.publish("n.a", colored("red", 1))
 		ts.subscribe("n.a", model.Limits{})

@@ -43,8 +43,8 @@ func TestIdleCursorIsLeftAloneUntilAMessageStallsIt(t *testing.T) {
 		}
 		const noCredit = 0
 		router := ts.connect("r1", 1)
-		router.attach(ts.subscribe("news", model.Limits{}), 1, noCredit)
-		router.attach(ts.subscribe("sport", model.Limits{}), 1, noCredit)
+		router.attach(attachment{sub: ts.subscribe("news", model.Limits{}), gen: 1, credit: noCredit})
+		router.attach(attachment{sub: ts.subscribe("sport", model.Limits{}), gen: 1, credit: noCredit})
 		wantActive(0)
 
 		router.publish("news", "1")

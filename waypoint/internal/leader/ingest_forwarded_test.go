@@ -13,8 +13,8 @@ func TestG14RuleDoesNotWaitForABacklogThatOverflowsAnyway(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("readings", model.Limits{MaxMessages: 3})
 		local, site, consumer := ts.connect("r1", 1), ts.connect("r2", 1), ts.connect("r3", 1)
-		consumer.attach(sub, 1, 0)
-		local.publishN("readings", 3, 10)
+		consumer.attach(attachment{sub: sub, gen: 1, credit: 0})
+		local.publishN("readings", bodySet{count: 3, size: 10})
 
 		// In each second, local publishers send some messages, and the rule offers one.
 		for i, second := range []struct {
@@ -27,7 +27,7 @@ func TestG14RuleDoesNotWaitForABacklogThatOverflowsAnyway(t *testing.T) {
 			{0, true}, {0, true}, // the drops that the rule has caused itself do not count
 		} {
 			if second.local > 0 {
-				local.publishN("readings", second.local, 10)
+				local.publishN("readings", bodySet{count: second.local, size: 10})
 			}
 			time.Sleep(1100 * time.Millisecond)
 			stamp := model.Stamp{Subscription: 1, Number: uint64(i + 1), Checksum: uint64(i + 1)}

@@ -36,7 +36,7 @@ func TestG03PatternHasOneOrder(t *testing.T) {
 		ts.restart()
 		c := ts.connect("r2", 1)
 		for sub, want := range subs {
-			c.attach(sub, 1, 10)
+			c.attach(attachment{sub: sub, gen: 1, credit: 10})
 			var got []string
 			for _, d := range c.deliveries() {
 				got = append(got, fmt.Sprint(d.Seq, " ", d.Address))

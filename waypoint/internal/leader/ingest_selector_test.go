@@ -50,13 +50,13 @@ func TestSubscriptionStoresExactlyWhatItsSelectorMatches(t *testing.T) {
 		ts.restart()
 		check()
 		c := ts.connect("r2", 1)
-		c.attach(red, 1, 10)
+		c.attach(attachment{sub: red, gen: 1, credit: 10})
 		got := c.deliveries()
 		if len(got) != 2 || string(got[0].Payload) != colored("red", 10) ||
 			string(got[1].Payload) != colored("red", 20) || got[0].Address != "" {
 			t.Fatalf("unexpected deliveries for red: %+v", got)
 		}
-		c.accept(red, 1, got...)
+		c.accept(onLink{sub: red, gen: 1}, got...)
 		want[red] = 0
 		p = ts.connect("r3", 1)
 		p.publish("news", colored("red", 40)) // delivered from the cache
@@ -84,8 +84,8 @@ func TestFullSubscriptionRefusesOnlyWhatItSelects(t *testing.T) {
 		ts.lead()
 		p = ts.connect("r3", 1)
 		p.want("welcome stream 3 last 0", refuses)
-		p.attach(red, 1, 10)
-		p.accept(red, 1, p.deliveries()...)
+		p.attach(attachment{sub: red, gen: 1, credit: 10})
+		p.accept(onLink{sub: red, gen: 1}, p.deliveries()...)
 		if got := p.receive(); !strings.HasSuffix(got, "\nselectors of news") {
 			t.Errorf("got %q, want the refusal cleared", got)
 		}
@@ -137,12 +137,12 @@ func TestSelectorsSharePayload(t *testing.T) {
 			if got := ts.cursor(sub).Backlog; got != shard.Size(len(payload)) {
 				t.Fatalf("got backlog %v, want one message of %d bytes", got, len(payload))
 			}
-			c.attach(sub, 1, 1)
+			c.attach(attachment{sub: sub, gen: 1, credit: 1})
 			d := c.deliveries()
 			if len(d) != 1 || string(d[0].Payload) != payload || d[0].TailSize != 0 {
 				t.Fatalf("subscription %d got %d messages, want one that equals the publish", i, len(d))
 			}
-			c.accept(sub, 1, d...)
+			c.accept(onLink{sub: sub, gen: 1}, d...)
 			ts.unsubscribe(sub)
 		}
 		records := 0
@@ -187,7 +187,7 @@ func TestSelectorRecordsAreBounded(t *testing.T) {
 			}
 		}
 		c := ts.connect("r2", 1)
-		c.attach(subs[7], 1, messages)
+		c.attach(attachment{sub: subs[7], gen: 1, credit: messages})
 		got := c.deliveries()
 		if stored != messages || len(got) != messages {
 			t.Fatalf("got %d publishes in commands and %d deliveries, want %d", stored, len(got), messages)

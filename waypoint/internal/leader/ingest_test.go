@@ -40,7 +40,7 @@ func TestG01NoAckBeforeApply(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		a, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 10)
+		c.attach(attachment{sub: sub, gen: 1, credit: 10})
 		a.receive()
 		c.receive()
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
@@ -52,7 +52,7 @@ func TestG01NoAckBeforeApply(t *testing.T) {
 		c.want("deliver 1.1 #1 one")
 		// The same holds for outcomes.
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
-		c.accept(sub, 1, c.deliveries()...)
+		c.accept(onLink{sub: sub, gen: 1}, c.deliveries()...)
 		c.want()
 		ts.raft.release()
 		c.want("committed 1.1 1")
@@ -294,9 +294,9 @@ func TestCommandsAreBounded(t *testing.T) {
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		a.publish("news", "first")
 		for range 30 {
-			a.publishN("news", 10, 10<<10)
+			a.publishN("news", bodySet{count: 10, size: 10 << 10})
 		}
-		b.publishN("news", 100, 10<<10)
+		b.publishN("news", bodySet{count: 100, size: 10 << 10})
 		before := ts.raft.count()
 		ts.raft.release()
 		for i, c := range ts.raft.all()[before+1:] {
@@ -323,7 +323,7 @@ func TestInboxIsBounded(t *testing.T) {
 		a := ts.connect("r1", 1)
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		for range 30 {
-			a.publishN("news", 1, 10<<10)
+			a.publishN("news", bodySet{count: 1, size: 10 << 10})
 		}
 		if reason := a.closeReason(); !strings.Contains(reason, "too many queued publishes") {
 			t.Fatalf("unexpected close reason %q", reason)

@@ -17,9 +17,15 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
+// uploadPart describes one part of a large message. offset and size are in bytes.
+type uploadPart struct {
+	upload, offset uint64
+	size           int
+}
+
 // sendPart uploads one part of size bytes.
-func (a *fakeClient) sendPart(upload, offset uint64, size int) {
-	a.send(&rpc.UploadPart{Upload: upload, Offset: offset, Address: "news", Payload: partAt(offset, size)})
+func (a *fakeClient) sendPart(p uploadPart) {
+	a.send(&rpc.UploadPart{Upload: p.upload, Offset: p.offset, Address: "news", Payload: partAt(p.offset, p.size)})
 }
 
 // partAt returns size bytes of the test tail from offset on. The bytes encode their own offsets.
@@ -31,11 +37,17 @@ func partAt(offset uint64, size int) []byte {
 	return b[offset%8:][:size]
 }
 
+// uploadHead describes the head of a large message, whose tail has tailSize bytes.
+type uploadHead struct {
+	upload, tailSize uint64
+	body             string
+}
+
 // publishHead publishes the head of a message whose tail was uploaded.
-func (a *fakeClient) publishHead(upload, tailSize uint64, head string) {
+func (a *fakeClient) publishHead(h uploadHead) {
 	a.n++
 	a.send(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: a.n, Address: "news",
-		Payload: []byte(head), Upload: upload, TailSize: tailSize}}})
+		Payload: []byte(h.body), Upload: h.upload, TailSize: h.tailSize}}})
 }
 
 // A large message is uploaded in parts and then published. It is delivered as its head, and its tail is fetched.
@@ -43,15 +55,15 @@ func TestLargeMessageIsUploadedAndFetchedInParts(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 10)
+		c.attach(attachment{sub: sub, gen: 1, credit: 10})
 		p.receive()
 		c.receive()
-		p.sendPart(1, 0, 1000)
+		p.sendPart(uploadPart{upload: 1, offset: 0, size: 1000})
 		p.want("upload 1 stored 1000")
-		p.sendPart(1, 1000, 500)
+		p.sendPart(uploadPart{upload: 1, offset: 1000, size: 500})
 		p.want("upload 1 stored 1500")
 		c.want()
-		p.publishHead(1, 1500, "head")
+		p.publishHead(uploadHead{upload: 1, tailSize: 1500, body: "head"})
 		p.want("ack through 1")
 		c.want("deliver 1.1 #2 head+1500")
 		if b := ts.cursor(sub).Backlog; b != shard.Size(1504) {
@@ -77,22 +89,22 @@ func TestG05UploadSurvivesFailover(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		p := ts.connect("r1", 1)
-		p.sendPart(1, 0, 100)
+		p.sendPart(uploadPart{upload: 1, offset: 0, size: 100})
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
-		p.sendPart(1, 100, 100)
+		p.sendPart(uploadPart{upload: 1, offset: 100, size: 100})
 		p.want("welcome stream 1 last 0", "upload 1 stored 100") // the second part is not committed
 		ts.raft.release()
 		ts.restart()
 		p = ts.reconnect(p)
 		p.send(&pb.ActiveUploads{Uploads: []uint64{1}})
-		p.sendPart(1, 100, 100)
-		p.sendPart(1, 200, 100)
+		p.sendPart(uploadPart{upload: 1, offset: 100, size: 100})
+		p.sendPart(uploadPart{upload: 1, offset: 200, size: 100})
 		p.want("welcome stream 1 last 0", "upload 1 stored 200", "upload 1 stored 300")
-		p.publishHead(1, 300, "head")
+		p.publishHead(uploadHead{upload: 1, tailSize: 300, body: "head"})
 		p.want("ack through 1")
 		ts.restart()
 		c := ts.connect("r2", 1)
-		c.attach(sub, 1, 10)
+		c.attach(attachment{sub: sub, gen: 1, credit: 10})
 		c.want("welcome stream 2 last 0", "attached 1.1 backlog 1", "deliver 1.1 #2 head+300")
 		// A router may fetch from any leader, even before its link is reconciled.
 		ts.restart()
@@ -111,21 +123,21 @@ func TestG07UploadIsAdmittedWithFirstPart(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		ts.subscribe("news", model.Limits{MaxMessages: 1, Overflow: model.OverflowReject})
 		p := ts.connect("r1", 1)
-		p.sendPart(1, 0, 100)
+		p.sendPart(uploadPart{upload: 1, offset: 0, size: 100})
 		p.receive()
 		p.publish("news", "small")
 		p.want("ack through 1", "topics refusing news(s1 1/1)")
-		p.sendPart(2, 0, 100)
-		p.sendPart(2, 100, 100) // sent before the refusal arrived
+		p.sendPart(uploadPart{upload: 2, offset: 0, size: 100})
+		p.sendPart(uploadPart{upload: 2, offset: 100, size: 100}) // sent before the refusal arrived
 		p.want("upload 2 refused(limit)", "upload 2 refused(canceled)")
 		set := func(level rpc.Level, reason model.Reason) {
 			ts.pressure.Store(&rpc.Pressure{Level: level, Reason: reason})
 		}
 		set(rpc.LevelFull, model.ReasonMemory)
-		p.sendPart(3, 0, 100)
-		p.sendPart(1, 100, 100)
+		p.sendPart(uploadPart{upload: 3, offset: 0, size: 100})
+		p.sendPart(uploadPart{upload: 1, offset: 100, size: 100})
 		p.want("topics pressure full(memory, 1000 ms)", "upload 3 refused(memory)", "upload 1 stored 200")
-		p.publishHead(1, 200, "head")
+		p.publishHead(uploadHead{upload: 1, tailSize: 200, body: "head"})
 		p.want("ack through 2")
 		set(rpc.LevelOK, 0)
 		ts.subscribe("other", model.Limits{})
@@ -134,7 +146,7 @@ func TestG07UploadIsAdmittedWithFirstPart(t *testing.T) {
 		p.send(&rpc.UploadPart{Upload: 4, Address: "other", Payload: make([]byte, 100)})
 		p.want("topics", "upload 4 stored 100")
 		set(rpc.LevelFull, model.ReasonDisk)
-		p.sendPart(4, 100, 100)
+		p.sendPart(uploadPart{upload: 4, offset: 100, size: 100})
 		p.want("topics pressure full(disk, 1000 ms)", "upload 4 refused(disk)")
 		if n, bytes := ts.machine.UploadUsage(); n != 0 {
 			t.Errorf("%d uploads of %d bytes remain, want none", n, bytes)
@@ -147,11 +159,11 @@ func TestFirstPartReachesLimit(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		ts.subscribe("news", model.Limits{MaxBytes: 1000, Overflow: model.OverflowReject})
 		p := ts.connect("r1", 1)
-		p.publishN("news", 1, 930)
+		p.publishN("news", bodySet{count: 1, size: 930})
 		p.receive()
-		p.sendPart(1, 0, 1000)
+		p.sendPart(uploadPart{upload: 1, offset: 0, size: 1000})
 		p.want("upload 1 refused(size)")
-		p.sendPart(2, 0, 500)
+		p.sendPart(uploadPart{upload: 2, offset: 0, size: 500})
 		p.want("topics refusing news(s1 994/1000)", "upload 2 refused(limit)")
 		if n := ts.raft.count(); ts.cursor(1).Backlog.Messages != 1 || len(ts.raft.all()[n-1].Part) != 0 {
 			t.Error("the refused part was stored")
@@ -169,13 +181,13 @@ func TestG06OversizedUploadCostsOnlyItself(t *testing.T) {
 		withShard(t, nil, func(t *testing.T, ts *testShard) {
 			sub := ts.subscribe("news", model.Limits{MaxBytes: 1000, Overflow: overflow})
 			p := ts.connect("r1", 1)
-			p.publishN("news", 1, 10)
-			p.sendPart(1, 0, 600)
-			p.sendPart(1, 600, 600)
+			p.publishN("news", bodySet{count: 1, size: 10})
+			p.sendPart(uploadPart{upload: 1, offset: 0, size: 600})
+			p.sendPart(uploadPart{upload: 1, offset: 600, size: 600})
 			p.receive()
-			p.publishHead(1, 1200, "head")
+			p.publishHead(uploadHead{upload: 1, tailSize: 1200, body: "head"})
 			p.want(answer)
-			p.publishN("news", 1, 10)
+			p.publishN("news", bodySet{count: 1, size: 10})
 			p.want("ack through 3")
 			if backlog := ts.cursor(sub).Backlog; backlog != shard.Size(10).Add(shard.Size(10)) {
 				t.Errorf("%v: the backlog is %v, want the two small messages", overflow, backlog)
@@ -191,16 +203,16 @@ func TestG06OversizedUploadCostsOnlyItself(t *testing.T) {
 func TestUnlistedUploadsAreAborted(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		p, other := ts.connect("r1", 1), ts.connect("r2", 1)
-		other.sendPart(1, 0, 7)
-		p.sendPart(1, 0, 100)
-		p.sendPart(2, 0, 100)
+		other.sendPart(uploadPart{upload: 1, offset: 0, size: 7})
+		p.sendPart(uploadPart{upload: 1, offset: 0, size: 100})
+		p.sendPart(uploadPart{upload: 2, offset: 0, size: 100})
 		p.receive()
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
-		p.sendPart(3, 0, 100) // in flight
-		p.sendPart(3, 100, 100)
-		p.sendPart(4, 0, 100)
+		p.sendPart(uploadPart{upload: 3, offset: 0, size: 100}) // in flight
+		p.sendPart(uploadPart{upload: 3, offset: 100, size: 100})
+		p.sendPart(uploadPart{upload: 4, offset: 0, size: 100})
 		p.send(&pb.ActiveUploads{Uploads: []uint64{2, 4}})
-		p.sendPart(5, 0, 100)
+		p.sendPart(uploadPart{upload: 5, offset: 0, size: 100})
 		ts.raft.release()
 		if got := fmt.Sprint(ts.machine.Uploads(p.stream), ts.machine.Uploads(other.stream)); got != "[{2 100} {4 100} {5 100}] [{1 7}]" {
 			t.Errorf("unexpected uploads %s", got)
@@ -223,7 +235,7 @@ func TestUnlistedUploadsAreAborted(t *testing.T) {
 func TestUploadsExpireWithStream(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		p := ts.connect("r1", 1)
-		p.sendPart(1, 0, 100)
+		p.sendPart(uploadPart{upload: 1, offset: 0, size: 100})
 		p.disconnect()
 		time.Sleep(9 * time.Minute)
 		ts.wait()
@@ -240,11 +252,11 @@ func TestUploadsExpireWithStream(t *testing.T) {
 
 func TestUploadsOfARestartedRouterAreDeletedBeforeTheTimeout(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		ts.connect("restarted", 1).sendPart(1, 0, 100)
-		ts.connect("away", 2).sendPart(1, 0, 200)
+		ts.connect("restarted", 1).sendPart(uploadPart{upload: 1, offset: 0, size: 100})
+		ts.connect("away", 2).sendPart(uploadPart{upload: 1, offset: 0, size: 200})
 		ts.wait()
 		ts.restart()
-		ts.connect("restarted", 2).sendPart(1, 0, 400)
+		ts.connect("restarted", 2).sendPart(uploadPart{upload: 1, offset: 0, size: 400})
 		ts.connect("away", 1) // an older process proves nothing about the newer one
 		time.Sleep(time.Minute)
 		ts.wait()
@@ -260,12 +272,12 @@ func TestIncompleteUploadIsRefused(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 2})
 		p := ts.connect("r1", 1)
-		p.sendPart(1, 0, 100)
-		p.sendPart(2, 0, 100)
+		p.sendPart(uploadPart{upload: 1, offset: 0, size: 100})
+		p.sendPart(uploadPart{upload: 2, offset: 0, size: 100})
 		p.receive()
-		p.publishHead(1, 101, "less")
-		p.publishHead(1, 100, "none")
-		p.publishHead(0, 1<<63, "no upload")
+		p.publishHead(uploadHead{upload: 1, tailSize: 101, body: "less"})
+		p.publishHead(uploadHead{upload: 1, tailSize: 100, body: "none"})
+		p.publishHead(uploadHead{upload: 0, tailSize: 1 << 63, body: "no upload"})
 		p.want("ack through 1 refused 1(canceled)", "ack through 2 refused 2(canceled)", "ack through 3 refused 3(canceled)")
 		item := rpc.PublishItem{StreamSeq: 4, Address: "news", Payload: []byte("head"), Upload: 2, TailSize: 100}
 		again := item
@@ -285,13 +297,13 @@ func TestIncompleteUploadIsRefused(t *testing.T) {
 func TestUploadGapResetsSession(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		p := ts.connect("r1", 1)
-		p.sendPart(1, 0, 100)
-		p.sendPart(1, 200, 100)
+		p.sendPart(uploadPart{upload: 1, offset: 0, size: 100})
+		p.sendPart(uploadPart{upload: 1, offset: 200, size: 100})
 		if reason := p.closeReason(); !strings.Contains(reason, "gap in") {
 			t.Errorf("unexpected close reason %q", reason)
 		}
 		p = ts.connect("r2", 1)
-		p.sendPart(1, 0, rpc.MaxPartBytes+1)
+		p.sendPart(uploadPart{upload: 1, offset: 0, size: rpc.MaxPartBytes + 1})
 		if p.closeReason() == "" {
 			t.Error("an oversized part did not close the session")
 		}
@@ -307,9 +319,9 @@ func TestPartsAndPublishesShareCommands(t *testing.T) {
 		x.publish("news", "first")
 		const parts = 16
 		for i := range uint64(parts) {
-			p.sendPart(1, i*rpc.MaxPartBytes, rpc.MaxPartBytes)
+			p.sendPart(uploadPart{upload: 1, offset: i * rpc.MaxPartBytes, size: rpc.MaxPartBytes})
 		}
-		q.sendPart(1, 0, rpc.MaxPartBytes)
+		q.sendPart(uploadPart{upload: 1, offset: 0, size: rpc.MaxPartBytes})
 		x.publish("news", "small")
 		before := ts.raft.count()
 		ts.raft.release()
@@ -324,9 +336,9 @@ func TestPartsAndPublishesShareCommands(t *testing.T) {
 		}
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		x.publish("news", "second")
-		x.publishN("news", 5000, 1000)
+		x.publishN("news", bodySet{count: 5000, size: 1000})
 		for i := range uint64(4) {
-			p.sendPart(2, i*rpc.MaxPartBytes, rpc.MaxPartBytes)
+			p.sendPart(uploadPart{upload: 2, offset: i * rpc.MaxPartBytes, size: rpc.MaxPartBytes})
 		}
 		before = ts.raft.count()
 		ts.raft.release()
@@ -343,9 +355,9 @@ func TestG07QueuedPartsAreCounted(t *testing.T) {
 	withShard(t, func(c *Config) { c.InboxBytes = 4 * rpc.MaxPartBytes }, func(t *testing.T, ts *testShard) {
 		p := ts.connect("r1", 1)
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
-		p.sendPart(1, 0, 1) // in flight
+		p.sendPart(uploadPart{upload: 1, offset: 0, size: 1}) // in flight
 		for i := range uint64(3) {
-			p.sendPart(2+i, 0, rpc.MaxPartBytes)
+			p.sendPart(uploadPart{upload: 2 + i, offset: 0, size: rpc.MaxPartBytes})
 		}
 		waitForTick(t, ts)
 		if waits := ts.leader.Status().QueuedBytes; waits < 3*rpc.MaxPartBytes || waits != ts.memory.Used() {
@@ -355,12 +367,12 @@ func TestG07QueuedPartsAreCounted(t *testing.T) {
 		if waits := ts.leader.Status().QueuedBytes; waits > rpc.MaxPartBytes+100 {
 			t.Errorf("%d bytes are queued after two uploads were aborted", waits)
 		}
-		p.sendPart(4, rpc.MaxPartBytes, rpc.MaxPartBytes)
-		p.sendPart(4, 2*rpc.MaxPartBytes, rpc.MaxPartBytes)
+		p.sendPart(uploadPart{upload: 4, offset: rpc.MaxPartBytes, size: rpc.MaxPartBytes})
+		p.sendPart(uploadPart{upload: 4, offset: 2 * rpc.MaxPartBytes, size: rpc.MaxPartBytes})
 		if reason := p.closeReason(); reason != "" {
 			t.Fatalf("the session was closed: %s", reason)
 		}
-		p.sendPart(4, 3*rpc.MaxPartBytes, rpc.MaxPartBytes)
+		p.sendPart(uploadPart{upload: 4, offset: 3 * rpc.MaxPartBytes, size: rpc.MaxPartBytes})
 		if reason := p.closeReason(); !strings.Contains(reason, "too many queued publishes") {
 			t.Errorf("unexpected close reason %q", reason)
 		}
@@ -389,15 +401,15 @@ func TestG07LargeMessageUsesLittleMemory(t *testing.T) {
 		}
 		sub := ts.subscribe("news", model.Limits{})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 10)
+		c.attach(attachment{sub: sub, gen: 1, credit: 10})
 		before, peak := used(), uint64(0)
 		for at := uint64(0); at < size; at += rpc.MaxPartBytes {
-			p.sendPart(1, at, rpc.MaxPartBytes)
+			p.sendPart(uploadPart{upload: 1, offset: at, size: rpc.MaxPartBytes})
 			if at%(8<<20) == 0 {
 				peak = max(peak, used())
 			}
 		}
-		p.publishHead(1, size, "head")
+		p.publishHead(uploadHead{upload: 1, tailSize: size, body: "head"})
 		c.receive()
 		for at := uint64(0); at < size; at += rpc.MaxFetchBytes {
 			c.receive() // the fake client would otherwise keep every chunk

@@ -68,7 +68,7 @@ func TestG15WideTransactionIsRefusedUnlessAlreadyPrepared(t *testing.T) {
 		late := x.subscribeViews("out", "color <> '%d'", 100)
 
 		x.a.commit(part(x.held, messages...), model.ReasonTransactionSize)
-		x.wantBacklogs(3, 0)
+		x.wantBacklogs(backlogs{in: 3, out: 0})
 
 		// The prepared part has become just as wide, but it was admitted.
 		x.restart()
@@ -88,7 +88,7 @@ func TestTransactionFitsBesideASelectorForEachRecipient(t *testing.T) {
 			messages = append(messages, colored(fmt.Sprint("u", i), 1))
 		}
 		x.a.commit(part(x.held, messages...), 0)
-		x.wantBacklogs(1, 100)
+		x.wantBacklogs(backlogs{in: 1, out: 100})
 		if got := x.backlog(last); got != 1 {
 			t.Errorf("the last recipient has %d messages, want 1", got)
 		}
@@ -101,7 +101,7 @@ func TestTightestOfManyQuotasRefuses(t *testing.T) {
 			ts.subscribe("news", model.Limits{MaxMessages: limit, Overflow: model.OverflowReject})
 		}
 		router := ts.connect("r1", 1)
-		router.publishN("news", 20, 1)
+		router.publishN("news", bodySet{count: 20, size: 1})
 		if got := ts.backlog(1); got != 3 {
 			t.Errorf("%d messages are stored, want 3", got)
 		}

@@ -34,11 +34,11 @@ func TestDryRunOfLimitsReportsDropsAndChangesNothing(t *testing.T) {
 		}
 		sub := ts.subscribe("news", model.Limits{MaxInFlight: 10})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		p.publishN("news", 50, 10)
+		p.publishN("news", bodySet{count: 50, size: 10})
 		time.Sleep(time.Minute)
-		p.publishN("news", 50, 10)
-		c.attach(sub, 1, 5)
-		c.accept(sub, 1, wantSeqs(t, c, "1 2 3 4 5")[1]) // 4 are in flight, and 95 wait
+		p.publishN("news", bodySet{count: 50, size: 10})
+		c.attach(attachment{sub: sub, gen: 1, credit: 5})
+		c.accept(onLink{sub: sub, gen: 1}, wantSeqs(t, c, "1 2 3 4 5")[1]) // 4 are in flight, and 95 wait
 		ts.wait()
 		for _, test := range []struct {
 			limits model.Limits
@@ -72,7 +72,7 @@ func TestDryRunOfLimitsReportsDropsAndChangesNothing(t *testing.T) {
 		if s := ts.stats(sub); s.Dropped != 19 {
 			t.Errorf("%+v", s)
 		}
-		c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed|rpc.FlagUndeliverable, rpc.Deliver{Seq: 3})
+		c.outcome(onLink{sub: sub, gen: 1}, rpc.Modified, rpc.FlagFailed|rpc.FlagUndeliverable, rpc.Deliver{Seq: 3})
 		if got := dryRun(sub, model.Limits{MaxDeliveries: 1}); got != 1 || causes != fmt.Sprintf("map[max-deliveries:{1 %d}]", size) {
 			t.Errorf("would drop %d with causes %s, want 1 for max-deliveries", got, causes)
 		}
@@ -87,9 +87,9 @@ func TestDryRunOfADropReportsItsSizeAndChangesNothing(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		p.publishN("news", 10, 10)
-		c.attach(sub, 1, 4)
-		c.accept(sub, 1, wantSeqs(t, c, "1 2 3 4")[1])
+		p.publishN("news", bodySet{count: 10, size: 10})
+		c.attach(attachment{sub: sub, gen: 1, credit: 4})
+		c.accept(onLink{sub: sub, gen: 1}, wantSeqs(t, c, "1 2 3 4")[1])
 		ts.wait()
 		before := ts.raft.count()
 		for _, test := range []struct {

@@ -22,13 +22,13 @@ func TestForecastReportsRatesAndTheNextLimit(t *testing.T) {
 		if o := ts.stats(away).Forecast; o != nil {
 			t.Errorf("got forecast %+v for a new subscription, want none", o)
 		}
-		c.attach(served, 1, 1_000_000)
+		c.attach(attachment{sub: served, gen: 1, credit: 1_000_000})
 		flow := func(seconds, each int) {
 			for range seconds {
 				time.Sleep(time.Second)
 				if each > 0 {
-					p.publishN("news", each, 100)
-					c.accept(served, 1, c.deliveries()...)
+					p.publishN("news", bodySet{count: each, size: 100})
+					c.accept(onLink{sub: served, gen: 1}, c.deliveries()...)
 				}
 				ts.wait()
 			}
@@ -67,11 +67,11 @@ func TestForecastReportsRatesAndTheNextLimit(t *testing.T) {
 		ts.restart()
 		p = ts.reconnect(p)
 		time.Sleep(5 * time.Second)
-		p.publishN("news", 4000, 10)
+		p.publishN("news", bodySet{count: 4000, size: 10})
 		if s := ts.stats(away); s.Forecast == nil || s.Forecast.WindowMs > 10_000 || s.Forecast.In.Messages < 400 || s.LimitDrops.Messages != 0 {
 			t.Errorf("unexpected forecast from the next leader: %+v", s.Forecast)
 		}
-		p.publishN("news", 1000, 10)
+		p.publishN("news", bodySet{count: 1000, size: 10})
 		if s := ts.stats(away); s.LimitDrops.Messages == 0 || s.LimitDrops.Bytes == 0 || s.LimitDrops.Messages != s.Dropped || s.LimitDropsSince == 0 {
 			t.Errorf("%+v", s)
 		}
@@ -83,13 +83,13 @@ func TestStuckMessageIsForecastToReachMaxAge(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		sub := ts.subscribe("news", model.Limits{MaxAgeMS: 3_600_000})
-		c.attach(sub, 1, 1_000_000)
+		c.attach(attachment{sub: sub, gen: 1, credit: 1_000_000})
 		p.publish("news", "stuck")
 		c.deliveries()
 		for range 120 {
 			time.Sleep(time.Second)
-			p.publishN("news", 10, 100)
-			c.accept(sub, 1, c.deliveries()...)
+			p.publishN("news", bodySet{count: 10, size: 100})
+			c.accept(onLink{sub: sub, gen: 1}, c.deliveries()...)
 			ts.wait()
 		}
 		s := ts.stats(sub)

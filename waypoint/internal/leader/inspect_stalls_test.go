@@ -58,7 +58,7 @@ func TestStallsAppearAndClearInStatsAndMetrics(t *testing.T) {
 		ts.pause(sub, rpc.UntilResumed)
 		want("paused #0 0/0, no-consumer #0 0/0")
 		ts.pause(sub, 0)
-		c.attach(sub, 1, 0)
+		c.attach(attachment{sub: sub, gen: 1, credit: 0})
 		want("consumer-busy #0 0/0")
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 1})
 		d := c.deliveries()
@@ -76,28 +76,28 @@ func TestStallsAppearAndClearInStatsAndMetrics(t *testing.T) {
 		want("unacknowledged #1 3/3, slow-consumer #1 3/0")
 		p.publish("news", "6", "7", "8", "9", "10", "11")
 		want("rejecting #0 10/10, unacknowledged #1 3/3, slow-consumer #1 3/0")
-		c.accept(sub, 1, d[1:]...)
+		c.accept(onLink{sub: sub, gen: 1}, d[1:]...)
 		d = append(d[:1], c.deliveries()...)
 		want("unacknowledged #1 3/3, slow-consumer #1 3/0")
 
 		// The subscriber keeps failing the first message.
 		for range inspect.PoisonThreshold {
-			c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[0])
+			c.outcome(onLink{sub: sub, gen: 1}, rpc.Modified, rpc.FlagFailed, d[0])
 			d[0] = c.deliveries()[0]
 		}
 		want("poison #1 3/0, held #1 5/0, unacknowledged #4 3/3")
-		c.accept(sub, 1, d...)
+		c.accept(onLink{sub: sub, gen: 1}, d...)
 		for list := c.deliveries(); len(list) > 0; list = c.deliveries() {
-			c.accept(sub, 1, list...)
+			c.accept(onLink{sub: sub, gen: 1}, list...)
 		}
 		want("empty #0 0/0")
 
 		// Both remaining messages are undeliverable to the link.
 		p.publish("news", "12", "13")
-		c.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable, c.deliveries()...)
+		c.outcome(onLink{sub: sub, gen: 1}, rpc.Modified, rpc.FlagUndeliverable, c.deliveries()...)
 		want("parked #11 2/0")
-		c.attach(sub, 2, 100)
-		c.accept(sub, 2, c.deliveries()...)
+		c.attach(attachment{sub: sub, gen: 2, credit: 100})
+		c.accept(onLink{sub: sub, gen: 2}, c.deliveries()...)
 		want("empty #0 0/0")
 	})
 }
@@ -108,8 +108,8 @@ func TestClosedWindowIsReportedAsASlowReader(t *testing.T) {
 		sub := ts.subscribe("news", model.Limits{})
 		p, c := ts.connect("r1", 1), ts.connectWithoutWindow("r2")
 		c.send(&pb.DeliveryWindow{Bytes: 15})
-		c.attach(sub, 1, 100)
-		p.publishN("news", 5, 10)
+		c.attach(attachment{sub: sub, gen: 1, credit: 100})
+		p.publishN("news", bodySet{count: 5, size: 10})
 		if n := len(c.deliveries()); n != 2 {
 			t.Fatalf("%d deliveries", n)
 		}
@@ -128,15 +128,15 @@ func TestHungConsumerIsReportedBesideAWorkingOne(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{})
 		p, working, hung := ts.connect("p", 1), ts.connect("working", 1), ts.connect("hung", 1)
-		p.publishN("jobs", 5, 10)
-		working.attachAll(sub, 1, 3)
-		hung.attachAll(sub, 2, 10)
+		p.publishN("jobs", bodySet{count: 5, size: 10})
+		working.attachAll(attachments{sub: sub, links: 1, credit: 3})
+		hung.attachAll(attachments{sub: sub, links: 2, credit: 10})
 		for _, d := range working.deliveries()[:2] {
 			if got := ts.stats(sub).Stalls; len(got) != 1 {
 				t.Fatalf("too early: got stalls [%s]", showStalls(got))
 			}
 			ts.sleep(model.SlowAck * 2 / 3)
-			working.accept(sub, 1, d)
+			working.accept(onLink{sub: sub, gen: 1}, d)
 		}
 		got := ts.stats(sub).Stalls
 		if showStalls(got[1:]) != "slow-consumer #4 2/0" || got[1].Router != "hung" {
@@ -156,17 +156,17 @@ func TestSharedSubscriptionReportsWhyItIsStalled(t *testing.T) {
 				t.Fatalf("got stalls [%s], want [%s]", got, want)
 			}
 		}
-		p.publishN("jobs", 3, 10)
+		p.publishN("jobs", bodySet{count: 3, size: 10})
 		want("no-consumer #0 0/0")
-		a.attachAll(sub, 2, 0)
+		a.attachAll(attachments{sub: sub, links: 2, credit: 0})
 		want("consumer-busy #0 0/0")
-		b.attachAll(sub, 1, 2)
+		b.attachAll(attachments{sub: sub, links: 1, credit: 2})
 		got := b.deliveries()
 		want("consumer-busy #1 2/0")
 		b.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
 		got = append(got, b.deliveries()...)
 		want("unacknowledged #1 3/0")
-		b.accept(sub, 1, got...)
+		b.accept(onLink{sub: sub, gen: 1}, got...)
 		want("empty #0 0/0")
 	})
 }
@@ -177,10 +177,10 @@ func TestFailingMovesAreTheFirstStallAndBlockNoDispatch(t *testing.T) {
 		o.set(func(o *fakeMover) { o.fail = errors.New("full") })
 		sub := ts.subscribe("jobs", model.Limits{MaxInFlight: 1})
 		p, a := ts.connect("r1", 1), ts.connect("r2", 1)
-		a.attach(sub, 1, 10)
+		a.attach(attachment{sub: sub, gen: 1, credit: 10})
 		for _, want := range []string{"dead-letters #0 1/0", "dead-letters #0 2/0"} {
 			p.publishValues("jobs", "x")
-			a.outcome(sub, 1, rpc.Rejected, 0, a.deliveries()...)
+			a.outcome(onLink{sub: sub, gen: 1}, rpc.Rejected, 0, a.deliveries()...)
 			if got := showStalls(ts.stats(sub).Stalls); got != want {
 				t.Errorf("got %s, want %s", got, want)
 			}
@@ -201,9 +201,9 @@ func TestMessagesThatWaitForOneConsumerAreReportedAsAStall(t *testing.T) {
 	}
 	group := func(n int) func(uint64, *fakeClient, *fakeClient) {
 		return func(sub uint64, a, b *fakeClient) {
-			a.attachAll(sub, 1, 1)
+			a.attachAll(attachments{sub: sub, links: 1, credit: 1})
 			a.publishGroups(slices.Repeat([]string{"x"}, n)...)
-			b.attachAll(sub, 1, 10)
+			b.attachAll(attachments{sub: sub, links: 1, credit: 10})
 		}
 	}
 	for _, test := range []struct {
@@ -231,7 +231,7 @@ func TestUnacknowledgedStallDoesNotHideDelayedMessages(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{})
 		a := ts.connect("a", 1)
-		a.attachAll(sub, 1, 10)
+		a.attachAll(attachments{sub: sub, links: 1, credit: 10})
 		a.publish("jobs", "now", delayedBy(t, time.Hour))
 		got := ts.stats(sub).Stalls
 		if showStalls(got) != "unacknowledged #1 1/0, delayed #2 1/0" || got[0].Detail != rpc.DetailPartial || got[0].Router != "a" {
@@ -255,11 +255,11 @@ func TestG18SubscriptionIsRejectingUntilItFallsToTheLowMark(t *testing.T) {
 		want("")
 		publisher.publish("news", "the last that fits")
 		want("s1")
-		consumer.attach(sub, 1, 2)
+		consumer.attach(attachment{sub: sub, gen: 1, credit: 2})
 		deliveries := consumer.deliveries()
-		consumer.accept(sub, 1, deliveries[0])
+		consumer.accept(onLink{sub: sub, gen: 1}, deliveries[0])
 		want("s1")
-		consumer.accept(sub, 1, deliveries[1])
+		consumer.accept(onLink{sub: sub, gen: 1}, deliveries[1])
 		want("")
 	})
 }

@@ -44,13 +44,13 @@ func TestG15OutcomesTakeTurns(t *testing.T) {
 		light := ts.subscribe("news", model.Limits{})
 		bob := ts.connect("bob", 1)
 		alice := ts.connect("alice", 1)
-		bob.attach(heavy, 1, 40)
-		alice.attach(light, 1, 1)
-		ts.connect("p", 1).publishN("news", 40, 10)
+		bob.attach(attachment{sub: heavy, gen: 1, credit: 40})
+		alice.attach(attachment{sub: light, gen: 1, credit: 1})
+		ts.connect("p", 1).publishN("news", bodySet{count: 40, size: 10})
 
 		waited := ts.commandsBefore(func() {
-			bob.modify(heavy, 1, 0, annotationMap{"a": strings.Repeat("x", 1000)}, bob.deliveries()...)
-			alice.accept(light, 1, alice.deliveries()...)
+			bob.modify(onLink{sub: heavy, gen: 1}, 0, annotationMap{"a": strings.Repeat("x", 1000)}, bob.deliveries()...)
+			alice.accept(onLink{sub: light, gen: 1}, alice.deliveries()...)
 		}, func(c *shard.Command) bool { return len(c.Ack) > 0 })
 		if waited > 2 {
 			t.Errorf("alice's acknowledgement waited for %d commands", waited)
@@ -105,9 +105,9 @@ func TestG15DeadLettersAreChargedToTheirSubscriber(t *testing.T) {
 		sub := ts.subscribe("jobs", model.Limits{})
 		ts.subscribe("dead", model.Limits{})
 		router := ts.connect("r1", 1)
-		router.attach(sub, 1, 1)
+		router.attach(attachment{sub: sub, gen: 1, credit: 1})
 		router.publishValues("jobs", "poison")
-		router.outcome(sub, 1, rpc.Rejected, 0, router.deliveries()...)
+		router.outcome(onLink{sub: sub, gen: 1}, rpc.Rejected, 0, router.deliveries()...)
 
 		letter := mover.got[0]
 		item := rpc.PublishItem{User: letter.User, Address: letter.Address, Payload: letter.Payload, Key: &letter.Key}
@@ -137,7 +137,7 @@ func TestG15DispatchBudgetLeavesAShare(t *testing.T) {
 			s.links.openCursor(alices).payer = "alice"
 		})
 		bob, alice := ts.connect("r1", 1), ts.connect("r2", 1)
-		bob.attachAll(bobs, 1, 100)
+		bob.attachAll(attachments{sub: bobs, links: 1, credit: 100})
 		bob.publish("bob", append(slices.Repeat([]string{delayedBy(t, time.Hour)}, 2000), "plain")...)
 		bob.after(ts, 6*time.Second)
 		stall := ts.stats(bobs).Stalls[0]
@@ -148,7 +148,7 @@ func TestG15DispatchBudgetLeavesAShare(t *testing.T) {
 			t.Errorf("got the events %q, want an alarm", got)
 		}
 
-		alice.attachAll(alices, 1, 100)
+		alice.attachAll(attachments{sub: alices, links: 1, credit: 100})
 		alice.publish("alice", append(slices.Repeat([]string{delayedBy(t, time.Hour)}, 100), "plain")...)
 		alice.after(ts, time.Second, 2102)
 
@@ -176,7 +176,7 @@ func TestG14SmallQueueGoesOnBesideLargeOnes(t *testing.T) {
 			name := fmt.Sprint("large", i)
 			sub := ts.subscribeShared(name, model.Limits{MaxInFlight: perQueue})
 			first = cmp.Or(first, sub)
-			worker.attachAll(sub, 1, 1)
+			worker.attachAll(attachments{sub: sub, links: 1, credit: 1})
 			worker.publish(name, slices.Repeat([]string{later}, perQueue)...)
 			ts.sleep(time.Second)
 		}
@@ -184,7 +184,7 @@ func TestG14SmallQueueGoesOnBesideLargeOnes(t *testing.T) {
 			t.Errorf("the large queues hold %d bytes, more than the limit", u.Entries)
 		}
 
-		worker.attach(ts.subscribeShared("small", model.Limits{}), 1, 10)
+		worker.attach(attachment{sub: ts.subscribeShared("small", model.Limits{}), gen: 1, credit: 10})
 		worker.publish("small", append(slices.Repeat([]string{later}, 100), "plain")...)
 		worker.after(ts, time.Second, queues*perQueue+101)
 
@@ -195,7 +195,7 @@ func TestG14SmallQueueGoesOnBesideLargeOnes(t *testing.T) {
 			if len(list) == 0 || list[0].Seq != next || list[0].Redelivered {
 				t.Fatalf("got %d messages of the first queue, want those from %d on", len(list), next)
 			}
-			worker.accept(first, 1, list...)
+			worker.accept(onLink{sub: first, gen: 1}, list...)
 			next += uint64(len(list))
 		}
 	})
@@ -278,8 +278,8 @@ func TestG15LongAddressesCountInPatterns(t *testing.T) {
 		// The sizes must also add up for messages that are read from disk.
 		ts.restart()
 		router := ts.connect("r2", 1)
-		router.attach(pattern, 1, 10)
-		router.accept(pattern, 1, router.deliveries()[1:]...)
+		router.attach(attachment{sub: pattern, gen: 1, credit: 10})
+		router.accept(onLink{sub: pattern, gen: 1}, router.deliveries()[1:]...)
 		if got := ts.cursor(pattern).Backlog; got.Messages != 1 || got.Bytes < 1000 {
 			t.Errorf("got the backlog %v, want one message with its address", got)
 		}
@@ -310,11 +310,11 @@ func TestG15AnnotationsStopGrowingWhenDiskSpaceIsLow(t *testing.T) {
 	withShard(t, func(c *Config) { c.DiskSurvey = survey.Load }, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		router := ts.connect("r1", 1)
-		router.publishN("news", 10, 1)
-		router.attach(sub, 1, 10)
+		router.publishN("news", bodySet{count: 10, size: 1})
+		router.attach(attachment{sub: sub, gen: 1, credit: 10})
 		deliveries := router.deliveries()
 		padding := annotationMap{"a": strings.Repeat("x", 1000)}
-		router.modify(sub, 1, 0, padding, deliveries[:5]...)
+		router.modify(onLink{sub: sub, gen: 1}, 0, padding, deliveries[:5]...)
 		size := ts.machine.FeedSizes()[0].Needed
 		if size < 5000 {
 			t.Fatalf("the survey sees %d bytes, want the annotations too", size)
@@ -322,7 +322,7 @@ func TestG15AnnotationsStopGrowingWhenDiskSpaceIsLow(t *testing.T) {
 
 		survey.Store(&disk.Survey{Threshold: size})
 		ts.sleep(time.Second)
-		router.modify(sub, 1, 0, padding, deliveries[5:]...)
+		router.modify(onLink{sub: sub, gen: 1}, 0, padding, deliveries[5:]...)
 		ts.restart()
 		if got := ts.cursor(sub).DiskBytes; got != size {
 			t.Errorf("the subscription has %d bytes, want %d as before the shortage", got, size)
@@ -368,10 +368,10 @@ func TestG15RefusedUploadKeepsTheSession(t *testing.T) {
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		router.publish("news", "so that the parts share the next batch")
 		for offset := range uint64(3) {
-			router.sendPart(1, offset*1000, 1000)
+			router.sendPart(uploadPart{upload: 1, offset: offset * 1000, size: 1000})
 		}
 		ts.raft.applyHeld(true)
-		router.sendPart(1, 3000, 100)
+		router.sendPart(uploadPart{upload: 1, offset: 3000, size: 100})
 		ts.raft.release()
 		if got := router.receive(); !strings.Contains(got, "disk") || router.ended != "" {
 			t.Errorf("got %q and the reset %q, want only refusals of the upload", got, router.ended)
@@ -395,11 +395,11 @@ func TestDeadLettersOfOneUserTakeTurns(t *testing.T) {
 		busy := ts.subscribe("busy", model.Limits{})
 		quiet := ts.subscribe("quiet", model.Limits{})
 		router := ts.connect("r1", 1)
-		router.attach(busy, 1, 100)
-		router.attach(quiet, 1, 1)
+		router.attach(attachment{sub: busy, gen: 1, credit: 100})
+		router.attach(attachment{sub: quiet, gen: 1, credit: 1})
 		rejectOne := func(sub uint64, address string) {
 			router.publishValues(address, "poison")
-			router.outcome(sub, 1, rpc.Rejected, 0, router.deliveries()...)
+			router.outcome(onLink{sub: sub, gen: 1}, rpc.Rejected, 0, router.deliveries()...)
 		}
 		rejectOne(busy, "busy")
 		rejectOne(quiet, "quiet")
@@ -439,8 +439,8 @@ func TestG15DeadLettersOfOneUserDelayNoOthers(t *testing.T) {
 		router := ts.connect("r1", 1)
 		router.publishValues("jobs", "poison")
 		for _, sub := range append(subs, alice) {
-			router.attach(sub, 1, 1)
-			router.outcome(sub, 1, rpc.Rejected, 0, router.deliveries()...)
+			router.attach(attachment{sub: sub, gen: 1, credit: 1})
+			router.outcome(onLink{sub: sub, gen: 1}, rpc.Rejected, 0, router.deliveries()...)
 		}
 		if got := ts.backlog(alice); got != 0 {
 			t.Error("alice's dead letter waits for those of another user")
@@ -469,9 +469,9 @@ func TestG15WindowCountsDeliveries(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		router := ts.connect("r1", 1)
-		router.publishN("news", 10, 1)
+		router.publishN("news", bodySet{count: 10, size: 1})
 		router.send(&pb.DeliveryWindow{Bytes: 1 << 40, Deliveries: 3})
-		router.attach(sub, 1, 10)
+		router.attach(attachment{sub: sub, gen: 1, credit: 10})
 		first := len(router.deliveries())
 		router.send(&pb.DeliveryWindow{Bytes: 1 << 40, Deliveries: 5})
 		if second := len(router.deliveries()); first != 3 || second != 2 {
@@ -513,10 +513,10 @@ func TestG15UsersTakeTurnsAtDispatch(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		c := ts.connect("r1", 1)
 		for range 20 {
-			c.attach(ts.subscribeOwned("news", "bob"), 1, 1)
+			c.attach(attachment{sub: ts.subscribeOwned("news", "bob"), gen: 1, credit: 1})
 		}
 		alices := ts.subscribeOwned("news", "alice")
-		c.attach(alices, 1, 1)
+		c.attach(attachment{sub: alices, gen: 1, credit: 1})
 		ts.connect("r2", 1).publish("news", "1")
 		all := c.deliveries()
 		if place := slices.IndexFunc(all, func(d rpc.Deliver) bool { return d.Sub == alices }); place < 0 || place > 1 {

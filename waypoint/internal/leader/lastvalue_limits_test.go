@@ -125,10 +125,17 @@ func TestG15LastValueChargesOnlyPublishesWithAKey(t *testing.T) {
 	})
 }
 
+// stateUpdate describes a message for a last-value subscription.
+type stateUpdate struct {
+	key      uint64
+	priority uint8
+	color    string
+}
+
 // publishState publishes a message with a key, a priority and a color.
-func (a *fakeClient) publishState(key uint64, priority uint8, color string) {
-	m := amqp.Message{Header: &amqp.Header{Priority: priority}, Value: "x"}
-	m.ApplicationProperties = amqp.Map{{Key: "last_value_key", Value: key}, {Key: "color", Value: color}}
+func (a *fakeClient) publishState(u stateUpdate) {
+	m := amqp.Message{Header: &amqp.Header{Priority: u.priority}, Value: "x"}
+	m.ApplicationProperties = amqp.Map{{Key: "last_value_key", Value: u.key}, {Key: "color", Value: u.color}}
 	a.publish("news", string(m.Append(nil)))
 }
 
@@ -139,8 +146,8 @@ func TestLastValueDoubtsOnlyWhatADeadRouterMayHold(t *testing.T) {
 		sub := ts.subscribeShared("news", lastValueByPriority)
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		p.publishKeys(span(1, 2000)...)
-		p.publishState(2001, 9, "red")
-		c.attachAll(sub, 1, 1)
+		p.publishState(stateUpdate{key: 2001, priority: 9, color: "red"})
+		c.attachAll(attachments{sub: sub, links: 1, credit: 1})
 		wantSeqs(t, c, "2001")
 		ts.restart()
 		ts.reconnect(p).publishKeys(2000, 2001)
@@ -155,7 +162,7 @@ func TestLastValueDropsReturnedMessagesInBoundedCommands(t *testing.T) {
 		const keys = 9000
 		sub := ts.subscribe("news", model.Limits{LastValue: model.On, MaxInFlight: keys})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, keys)
+		c.attach(attachment{sub: sub, gen: 1, credit: keys})
 		p.publishKeys(slices.Repeat(span(1, keys), 2)...)
 		c.send(&pb.Detach{Sub: sub, Gen: 1})
 		ts.sleep(time.Second)
@@ -173,14 +180,14 @@ func TestLastValueHasThePriorityOfTheUpdate(t *testing.T) {
 		sub := ts.subscribeShared("news", lastValueByPriority)
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		for i, priority := range []uint8{1, 4, 8, 9} {
-			p.publishState(uint64(i+1), priority, "red")
+			p.publishState(stateUpdate{key: uint64(i + 1), priority: priority, color: "red"})
 		}
-		c.attachAll(sub, 1, 1)
+		c.attachAll(attachments{sub: sub, links: 1, credit: 1})
 		held := c.deliveries()
-		p.publishState(4, 0, "red")
-		p.publishState(3, 2, "red")
-		p.publishState(1, 7, "red")
-		c.outcome(sub, 1, rpc.Released, 0, held...)
+		p.publishState(stateUpdate{key: 4, priority: 0, color: "red"})
+		p.publishState(stateUpdate{key: 3, priority: 2, color: "red"})
+		p.publishState(stateUpdate{key: 1, priority: 7, color: "red"})
+		c.outcome(onLink{sub: sub, gen: 1}, rpc.Released, 0, held...)
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
 		wantSeqs(t, c, "7 2 6 5")
 	})
@@ -191,10 +198,10 @@ func TestLastValueReplacesWhatAConsumerHasNotSelected(t *testing.T) {
 		sub := ts.subscribeShared("news", lastValue)
 		p, red, blue := ts.connect("r1", 1), ts.connect("r2", 1), ts.connect("r3", 1)
 		red.attachSelecting(sub, "red", 10)
-		p.publishState(1, 4, "blue")
-		p.publishState(2, 4, "blue")
-		p.publishState(1, 4, "red")
-		p.publishState(2, 4, "blue")
+		p.publishState(stateUpdate{key: 1, priority: 4, color: "blue"})
+		p.publishState(stateUpdate{key: 2, priority: 4, color: "blue"})
+		p.publishState(stateUpdate{key: 1, priority: 4, color: "red"})
+		p.publishState(stateUpdate{key: 2, priority: 4, color: "blue"})
 		wantSeqs(t, red, "3")
 		ts.wantPending(sub, []uint64{3, 4})
 		blue.attachSelecting(sub, "blue", 10)

@@ -186,9 +186,9 @@ func TestG07LastValueIgnoresKeysBeyondItsMemory(t *testing.T) {
 		}
 
 		c := ts.connect("r2", 1)
-		c.attach(sub, 1, 1<<40)
+		c.attach(attachment{sub: sub, gen: 1, credit: 1 << 40})
 		for list := c.deliveries(); len(list) > 0; list = c.deliveries() {
-			c.accept(sub, 1, list...)
+			c.accept(onLink{sub: sub, gen: 1}, list...)
 		}
 		ts.wantPending(sub, nil)
 		if u := budget.Usage(); u.Entries != 0 {
@@ -207,7 +207,7 @@ func TestSeekLoadsTheKeysBeforeAnyDelivery(t *testing.T) {
 		p.publishKeys(slices.Repeat([]uint64{1, 2, 3}, 3000)...)
 		ts.sleep(2 * time.Second)
 		ts.request(ts.seekRequest(sub, "1"), nil)
-		c.attach(sub, 1, 100)
+		c.attach(attachment{sub: sub, gen: 1, credit: 100})
 		p.publishKeys(2)
 		finishLoading()
 		wantSeqs(t, c, "1 8999 9001 9002")
@@ -242,7 +242,7 @@ func TestTransactionSupersedesOnlyWhenItCommits(t *testing.T) {
 // runSlowDashboard updates 20 keys in a fixed order for some rounds, while the consumer takes 5 messages in each. It returns the
 // last round in which each key arrived.
 func runSlowDashboard(ts *testShard, p, c *fakeClient, sub, rounds uint64) (arrived [20]uint64) {
-	c.attach(sub, 1, 0)
+	c.attach(attachment{sub: sub, gen: 1, credit: 0})
 	var last uint64
 	for _, round := range span(1, rounds) {
 		p.publishKeys(span(1, 20)...)
@@ -256,7 +256,7 @@ func runSlowDashboard(ts *testShard, p, c *fakeClient, sub, rounds uint64) (arri
 			last = d.Seq
 			arrived[(d.Seq-1)%20] = round
 		}
-		c.accept(sub, 1, deliveries...)
+		c.accept(onLink{sub: sub, gen: 1}, deliveries...)
 	}
 	return arrived
 }

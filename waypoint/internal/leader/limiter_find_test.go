@@ -18,8 +18,8 @@ func TestFinderAgreesWithALinearScan(t *testing.T) {
 		ts.subscribe("noise", model.Limits{})
 		p := ts.connect("r1", 1)
 		for range 60 {
-			p.publishN("noise", rnd.IntN(30), 10)
-			p.publishN("news", rnd.IntN(20), rnd.IntN(200))
+			p.publishN("noise", bodySet{count: rnd.IntN(30), size: 10})
+			p.publishN("news", bodySet{count: rnd.IntN(20), size: rnd.IntN(200)})
 			time.Sleep(time.Duration(rnd.IntN(100)) * time.Millisecond)
 		}
 		feed := ts.feedOf("news")

@@ -110,9 +110,9 @@ func TestG10MaxAgeDropsNothingAfterReadError(t *testing.T) {
 	withShardOn(t, onFaultyDisk, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		p := ts.connect("r1", 1)
-		p.publishN("news", 200, 1000)
+		p.publishN("news", bodySet{count: 200, size: 1000})
 		time.Sleep(time.Hour)
-		p.publishN("news", 100, 1000)
+		p.publishN("news", bodySet{count: 100, size: 1000})
 		p.receive()
 		ts.restart() // empties the leader's cache
 		if err := ts.state.Flush(t.Context()); err != nil {

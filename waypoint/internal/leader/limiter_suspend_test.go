@@ -18,32 +18,32 @@ func TestG06DropNewestSkipsMessagesUntilTheLowMark(t *testing.T) {
 		sub, other := ts.subscribe("news", model.Limits{MaxMessages: 20, MaxInFlight: 100, Overflow: model.OverflowDropNewest}),
 			ts.subscribe("news", model.Limits{})
 		p := ts.connect("r1", 1)
-		p.publishN("news", 15, 10)
-		p.publishN("news", 15, 10)
+		p.publishN("news", bodySet{count: 15, size: 10})
+		p.publishN("news", bodySet{count: 15, size: 10})
 		ts.wantPending(sub, span(1, 20))
 		entries, size := ts.raft.count(), ts.raft.size()
-		p.publishN("news", 10, 10)
+		p.publishN("news", bodySet{count: 10, size: 10})
 		if cmd := ts.raft.all()[entries]; ts.raft.count() != entries+1 ||
 			len(cmd.SuspendCursor)+len(cmd.Evict)+len(cmd.Drop) > 0 || ts.raft.size()-size > 400 {
 			t.Fatalf("a skipped publish took %d commands of %d bytes; the first is %+v", ts.raft.count()-entries, ts.raft.size()-size, cmd)
 		}
 		ts.wantPending(sub, span(1, 20))
 		c := ts.connect("r2", 1)
-		c.attach(sub, 1, 1)
-		c.accept(sub, 1, wantSeqs(t, c, "1")...) // the backlog is 19
-		p.publishN("news", 1, 10)
+		c.attach(attachment{sub: sub, gen: 1, credit: 1})
+		c.accept(onLink{sub: sub, gen: 1}, wantSeqs(t, c, "1")...) // the backlog is 19
+		p.publishN("news", bodySet{count: 1, size: 10})
 		ts.wantPending(sub, span(2, 20))
 		ts.restart()
 		p, c = ts.reconnect(p), ts.reconnect(c)
-		c.attach(sub, 1, 0)
-		p.publishN("news", 1, 10)
+		c.attach(attachment{sub: sub, gen: 1, credit: 0})
+		p.publishN("news", bodySet{count: 1, size: 10})
 		ts.wantPending(sub, span(2, 20)) // still above the low mark
 		if got := ts.dropCauses(sub); got != "max-messages:22" {
 			t.Fatalf("unexpected drops: %s", got)
 		}
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 1})
-		c.accept(sub, 1, wantSeqs(t, c, "2!")...) // the backlog is 18
-		p.publishN("news", 3, 10)
+		c.accept(onLink{sub: sub, gen: 1}, wantSeqs(t, c, "2!")...) // the backlog is 18
+		p.publishN("news", bodySet{count: 3, size: 10})
 		ts.wantPending(sub, append(span(3, 20), 43, 44))
 		if got := ts.dropCauses(sub); got != "max-messages:23" {
 			t.Fatalf("unexpected drops: %s", got)
@@ -60,8 +60,8 @@ func TestG06DropNewestSkipsMessagesUntilTheLowMark(t *testing.T) {
 		if got[0].Gap == nil || got[0].Gap.Messages < 22 {
 			t.Fatalf("the first delivery has gap %+v, want at least 22 messages", got[0].Gap)
 		}
-		c.accept(sub, 1, got...)
-		p.publishN("news", 1, 10)
+		c.accept(onLink{sub: sub, gen: 1}, got...)
+		p.publishN("news", bodySet{count: 1, size: 10})
 		wantSeqs(t, c, "46")
 		ts.wantPending(other, span(1, 46))
 	})
@@ -72,11 +72,11 @@ func TestG06SuspendSkipsMessagesUntilResumed(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 5, MaxInFlight: 100, Overflow: model.OverflowSuspend})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		p.publishN("news", 8, 10)
+		p.publishN("news", bodySet{count: 8, size: 10})
 		ts.wantPending(sub, span(1, 5))
-		c.attach(sub, 1, 100)
-		c.accept(sub, 1, wantSeqs(t, c, "1 2 3 4 5")...)
-		p.publishN("news", 4, 10)
+		c.attach(attachment{sub: sub, gen: 1, credit: 100})
+		c.accept(onLink{sub: sub, gen: 1}, wantSeqs(t, c, "1 2 3 4 5")...)
+		p.publishN("news", bodySet{count: 4, size: 10})
 		time.Sleep(2 * time.Second)
 		c.want("committed 1.1 1 2 3 4 5", "status 1.1 backlog 0 gap 7") // the status reports the skipped messages
 		if s := ts.stats(sub); stalledBy(s) != rpc.StallSuspended || s.Messages != 0 ||
@@ -85,8 +85,8 @@ func TestG06SuspendSkipsMessagesUntilResumed(t *testing.T) {
 		}
 		ts.restart()
 		p, c = ts.reconnect(p), ts.reconnect(c)
-		c.attach(sub, 1, 100)
-		p.publishN("news", 100, 10)
+		c.attach(attachment{sub: sub, gen: 1, credit: 100})
+		p.publishN("news", bodySet{count: 100, size: 10})
 		wantSeqs(t, c, "")
 		time.Sleep(10 * time.Second)
 		if st, _ := ts.machine.FindFeed(shard.Unfiltered("news")); st.Stored.Messages != 0 {
@@ -102,7 +102,7 @@ func TestG06SuspendSkipsMessagesUntilResumed(t *testing.T) {
 		for range 2 { // the request is idempotent
 			ts.request(&pb.UpdateCursorsRequest{Resume: []uint64{sub}}, nil)
 		}
-		p.publishN("news", 2, 10)
+		p.publishN("news", bodySet{count: 2, size: 10})
 		d := wantSeqs(t, c, "113 114")
 		if g := d[0].Gap; g == nil || g.Messages != 107 || len(g.Ranges) != 1 || g.Causes[model.CauseSuspended] != 107 {
 			t.Fatalf("got gap %+v, want 107 messages in one range", g)
@@ -134,9 +134,9 @@ func TestSuspendedSubscriptionFollowsNewOverflowAndLimits(t *testing.T) {
 				withShard(t, func(c *Config) { c.CacheBytes = cacheBytes }, func(t *testing.T, ts *testShard) {
 					sub := ts.subscribe("news", model.Limits{MaxMessages: 10, Overflow: model.OverflowSuspend})
 					p := ts.connect("r1", 1)
-					p.publishN("news", 12, 10)
+					p.publishN("news", bodySet{count: 12, size: 10})
 					ts.setLimits(sub, c.limits)
-					p.publishN("news", 2, 10)
+					p.publishN("news", bodySet{count: 2, size: 10})
 					ts.wantPending(sub, c.want)
 					if got := ts.dropCauses(sub); got != c.causes {
 						t.Fatalf("got drops %s, want %s", got, c.causes)
@@ -156,10 +156,10 @@ func TestSuspensionIsWrittenOnce(t *testing.T) {
 		}
 		ts.subscribe("news", model.Limits{})
 		p := ts.connect("r1", 1)
-		p.publishN("news", 6, 10)
+		p.publishN("news", bodySet{count: 6, size: 10})
 		entries := ts.raft.count()
 		for range 10 {
-			p.publishN("news", 6, 10)
+			p.publishN("news", bodySet{count: 6, size: 10})
 		}
 		for _, c := range ts.raft.all()[entries:] {
 			if alone := (&shard.Command{Publish: c.Publish}); len(c.Encode(nil)) != len(alone.Encode(nil)) {

@@ -52,9 +52,9 @@ func TestG06MaxAgeDropsMessagesOnTimeWithoutTraffic(t *testing.T) {
 			sub := ts.subscribe("news", model.Limits{MaxAgeMS: 10_000})
 			never := ts.subscribe("news", model.Limits{})
 			p := ts.connect("r1", 1)
-			p.publishN("news", 100, 10)
+			p.publishN("news", bodySet{count: 100, size: 10})
 			time.Sleep(4 * time.Second)
-			p.publishN("news", 100, 10)
+			p.publishN("news", bodySet{count: 100, size: 10})
 			time.Sleep(5900 * time.Millisecond)
 			ts.wait()
 			ts.wantPending(sub, span(1, 200))
@@ -83,24 +83,24 @@ func TestFullFeedRefusesUntilTheLowMark(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 100, MaxInFlight: 100, Overflow: model.OverflowReject})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 100)
-		p.publishN("news", 120, 2)
+		c.attach(attachment{sub: sub, gen: 1, credit: 100})
+		p.publishN("news", bodySet{count: 120, size: 2})
 		d := c.deliveries()
-		c.accept(sub, 1, d[:9]...)
+		c.accept(onLink{sub: sub, gen: 1}, d[:9]...)
 		p.receive()
-		p.publishN("news", 1, 2)
+		p.publishN("news", bodySet{count: 1, size: 2})
 		p.want("ack through 121 refused 121(limit s1 91/100)")
-		c.accept(sub, 1, d[9])
-		p.publishN("news", 11, 2)
+		c.accept(onLink{sub: sub, gen: 1}, d[9])
+		p.publishN("news", bodySet{count: 11, size: 2})
 		p.want("topics cleared news", "ack through 132 refused 132(limit s1 100/100)", "topics refusing news(s1 100/100)")
 		// A message that alone exceeds max-bytes does not make the topic refuse others.
 		one := ts.subscribe("big", model.Limits{MaxBytes: 1000, Overflow: model.OverflowReject})
 		p.receive()
-		p.publishN("big", 1, 2000)
-		p.publishN("big", 1, 100)
+		p.publishN("big", bodySet{count: 1, size: 2000})
+		p.publishN("big", bodySet{count: 1, size: 100})
 		p.want("ack through 133 refused 133(size s2 2064/1000)", "ack through 134")
 		// Removing the last subscription ends the refusal.
-		p.publishN("big", 10, 100)
+		p.publishN("big", bodySet{count: 10, size: 100})
 		p.receive()
 		ts.unsubscribe(one)
 		p.want("topics cleared big")
@@ -126,26 +126,26 @@ func TestRefusalSurvivesFailover(t *testing.T) {
 				withShard(t, nil, func(t *testing.T, ts *testShard) {
 					sub := ts.subscribe("news", limits)
 					p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-					c.attach(sub, 1, 20)
-					p.publishN("news", x.published, 10)
+					c.attach(attachment{sub: sub, gen: 1, credit: 20})
+					p.publishN("news", bodySet{count: x.published, size: 10})
 					time.Sleep(2 * alarm.Interval)
 					d := c.deliveries()
-					c.accept(sub, 1, d[:x.taken]...)
+					c.accept(onLink{sub: sub, gen: 1}, d[:x.taken]...)
 					ts.restart()
 					p, c = ts.reconnect(p), ts.reconnect(c)
 					if got := p.receive(); strings.Contains(got, "refusing news") != x.refuses {
 						t.Fatalf("unexpected welcome:\n%s", got)
 					}
-					c.attach(sub, 1, 0, unackedOf(d[x.taken:]...)...)
+					c.attach(attachment{sub: sub, gen: 1, credit: 0}, unackedOf(d[x.taken:]...)...)
 					if x.refuses {
-						c.accept(sub, 1, d[x.taken:9]...)
-						p.publishN("news", 1, 10)
+						c.accept(onLink{sub: sub, gen: 1}, d[x.taken:9]...)
+						p.publishN("news", bodySet{count: 1, size: 10})
 						if got := p.receive(); !strings.Contains(got, "refused 102(limit") {
 							t.Fatalf("at 91 of 100:\n%s", got)
 						}
-						c.accept(sub, 1, d[9])
+						c.accept(onLink{sub: sub, gen: 1}, d[9])
 					}
-					p.publishN("news", 1, 10)
+					p.publishN("news", bodySet{count: 1, size: 10})
 					if got := p.receive(); strings.Contains(got, "cleared news") != x.refuses || strings.Contains(got, "refused") {
 						t.Fatalf("at the low mark:\n%s", got)
 					}
@@ -160,7 +160,7 @@ func TestG06NewLeaderRechecks(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		p := ts.connect("r1", 1)
-		p.publishN("news", 100, 10)
+		p.publishN("news", bodySet{count: 100, size: 10})
 		ts.depose()
 		// The leader changes the limits and fails before it drops anything.
 		ts.apply(shard.Command{SetLimits: []shard.SetLimits{{Sub: sub, Limits: model.Limits{MaxMessages: 10}}}})
@@ -170,7 +170,7 @@ func TestG06NewLeaderRechecks(t *testing.T) {
 			t.Fatalf("unexpected drops: %s", got)
 		}
 		p = ts.reconnect(p)
-		p.publishN("news", 1, 10)
+		p.publishN("news", bodySet{count: 1, size: 10})
 		ts.wantPending(sub, span(92, 101))
 	})
 }
@@ -180,8 +180,8 @@ func TestDropsDuringAReattachCountAsInFlight(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxBytes: 10 * shard.MessageBytes(10)})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 3)
-		p.publishN("news", 10, 10)
+		c.attach(attachment{sub: sub, gen: 1, credit: 3})
+		p.publishN("news", bodySet{count: 10, size: 10})
 		d := wantSeqs(t, c, "1 2 3")
 		ts.restart()
 		c = ts.reconnect(c)
@@ -193,7 +193,7 @@ func TestDropsDuringAReattachCountAsInFlight(t *testing.T) {
 		}
 		// Once it is reconciled, its deliveries are dropped last.
 		p = ts.reconnect(p)
-		p.publishN("news", 2, 10)
+		p.publishN("news", bodySet{count: 2, size: 10})
 		ts.wantPending(sub, append(span(3, 3), span(6, 14)...))
 		if got := ts.dropCauses(sub); got != "max-bytes:2 limit-in-flight:2" {
 			t.Fatalf("unexpected drops: %s", got)
@@ -214,11 +214,11 @@ func TestGapListsRanges(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxAgeMS: 1000, MaxInFlight: 100})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 100)
-		p.publishN("news", 80, 10)
+		c.attach(attachment{sub: sub, gen: 1, credit: 100})
+		p.publishN("news", bodySet{count: 80, size: 10})
 		for i, d := range c.deliveries() {
 			if i%2 == 0 {
-				c.accept(sub, 1, d)
+				c.accept(onLink{sub: sub, gen: 1}, d)
 			}
 		}
 		time.Sleep(2 * time.Second)
@@ -324,13 +324,13 @@ func runRandomLimits(t *testing.T, ts *testShard, seed uint64, keys *keyModel) {
 			keys.publish(p, rnd)
 			published = true
 		case k < 8:
-			p.publishN("news", 1+rnd.IntN(30), rnd.IntN(300))
+			p.publishN("news", bodySet{count: 1 + rnd.IntN(30), size: rnd.IntN(300)})
 			published = true
 		case k < 10:
 			s.gen++
 			s.holds = map[uint64]rpc.Deliver{}
 			s.credit = uint64(rnd.IntN(60))
-			c.attach(s.id, s.gen, s.credit)
+			c.attach(attachment{sub: s.id, gen: s.gen, credit: s.credit})
 		case k < 15:
 			take()
 			for seq, d := range s.holds {
@@ -338,7 +338,7 @@ func runRandomLimits(t *testing.T, ts *testShard, seed uint64, keys *keyModel) {
 					continue
 				}
 				state := rpc.OutcomeState(1 + rnd.IntN(4))
-				c.outcome(s.id, s.gen, state, uint8(rnd.IntN(2)), d)
+				c.outcome(onLink{sub: s.id, gen: s.gen}, state, uint8(rnd.IntN(2)), d)
 				delete(s.holds, seq)
 			}
 			take()
@@ -359,7 +359,7 @@ func runRandomLimits(t *testing.T, ts *testShard, seed uint64, keys *keyModel) {
 						list = append(list, d)
 					}
 					s.credit = uint64(rnd.IntN(60))
-					c.attach(s.id, s.gen, s.credit, unackedOf(list...)...)
+					c.attach(attachment{sub: s.id, gen: s.gen, credit: s.credit}, unackedOf(list...)...)
 				}
 			}
 		case k < 20:
@@ -372,7 +372,7 @@ func runRandomLimits(t *testing.T, ts *testShard, seed uint64, keys *keyModel) {
 				s.gen++
 				s.holds = map[uint64]rpc.Deliver{}
 				s.credit = 5
-				c.attach(s.id, s.gen, s.credit)
+				c.attach(attachment{sub: s.id, gen: s.gen, credit: s.credit})
 			}
 		}
 		if !published {
@@ -430,7 +430,7 @@ func runRandomLimits(t *testing.T, ts *testShard, seed uint64, keys *keyModel) {
 	for _, s := range subs {
 		s.gen++
 		ts.setLimits(s.id, model.Limits{MaxInFlight: 50})
-		c.attach(s.id, s.gen, 1<<40)
+		c.attach(attachment{sub: s.id, gen: s.gen, credit: 1 << 40})
 		got := map[uint64]bool{}
 		for range 1000 {
 			want := ts.pending(s.id)
@@ -441,7 +441,7 @@ func runRandomLimits(t *testing.T, ts *testShard, seed uint64, keys *keyModel) {
 			for _, d := range list {
 				if d.Sub == s.id && d.Gen == s.gen {
 					got[d.Seq] = true
-					c.accept(s.id, s.gen, d)
+					c.accept(onLink{sub: s.id, gen: s.gen}, d)
 				}
 			}
 		}
@@ -460,7 +460,7 @@ func TestLimitsHoldWhenUpdateReturns(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		a := ts.connect("a", 1)
-		a.publishN("news", 100, 10)
+		a.publishN("news", bodySet{count: 100, size: 10})
 		ts.wait()
 		req := &pb.UpdateCursorsRequest{Limits: []*pb.CursorLimits{{Sub: sub, Limits: model.Limits{MaxMessages: 10}.Encode()}}}
 		left := uint64(0)
@@ -476,10 +476,10 @@ func TestG06CreditOfAPausedSubscriptionExemptsNothing(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 2})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 100)
-		p.publishN("news", 1, 10)
+		c.attach(attachment{sub: sub, gen: 1, credit: 100})
+		p.publishN("news", bodySet{count: 1, size: 10})
 		ts.request(&pb.PauseRequest{Sub: sub, For: rpc.UntilResumed}, nil)
-		p.publishN("news", 9, 10)
+		p.publishN("news", bodySet{count: 9, size: 10})
 		ts.wantPending(sub, []uint64{1, 9, 10})
 	})
 }
@@ -488,9 +488,9 @@ func TestG06DeferredCreditExemptsMessagesButSendsNone(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 1})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 2)
+		c.attach(attachment{sub: sub, gen: 1, credit: 2})
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 2, Deferred: 5})
-		p.publishN("news", 10, 10)
+		p.publishN("news", bodySet{count: 10, size: 10})
 		wantSeqs(t, c, "3 4")
 		ts.wantPending(sub, span(3, 10))
 	})

@@ -33,11 +33,11 @@ func TestTrimsAreLargeUnderLoadAndCompleteWhenIdle(t *testing.T) {
 	withShard(t, func(c *Config) { c.TrimBytes = 1 << 20 }, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxInFlight: 100_000})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 1<<40)
+		c.attach(attachment{sub: sub, gen: 1, credit: 1 << 40})
 		trims, peak := 0, uint64(0)
 		for range 100 {
-			p.publishN("news", 100, 1000)
-			c.accept(sub, 1, c.deliveries()...)
+			p.publishN("news", bodySet{count: 100, size: 1000})
+			c.accept(onLink{sub: sub, gen: 1}, c.deliveries()...)
 			time.Sleep(100 * time.Millisecond)
 			ts.wait()
 			peak = max(peak, ts.feedOf("news").Stored.Bytes)
@@ -67,9 +67,9 @@ func TestUnacknowledgedMessageDoesNotPinLaterOnes(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		stuck, other := ts.subscribe("news", model.Limits{MaxInFlight: 5000}), ts.subscribe("news", model.Limits{MaxInFlight: 5000})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(stuck, 1, 1<<40)
-		c.attach(other, 1, 1<<40)
-		p.publishN("news", 1000, 1000)
+		c.attach(attachment{sub: stuck, gen: 1, credit: 1 << 40})
+		c.attach(attachment{sub: other, gen: 1, credit: 1 << 40})
+		p.publishN("news", bodySet{count: 1000, size: 1000})
 		var mine, others []rpc.Deliver
 		for _, d := range c.deliveries() {
 			if d.Sub == stuck {
@@ -78,8 +78,8 @@ func TestUnacknowledgedMessageDoesNotPinLaterOnes(t *testing.T) {
 				others = append(others, d)
 			}
 		}
-		c.accept(other, 1, others...)
-		c.accept(stuck, 1, mine[1:]...)
+		c.accept(onLink{sub: other, gen: 1}, others...)
+		c.accept(onLink{sub: stuck, gen: 1}, mine[1:]...)
 		time.Sleep(10 * time.Second)
 		ts.wait()
 		if stored := ts.feedOf("news").Stored; stored.Messages != 1 {
@@ -89,9 +89,9 @@ func TestUnacknowledgedMessageDoesNotPinLaterOnes(t *testing.T) {
 		// It is still deliverable, and limits still work across the trimmed range.
 		ts.restart()
 		p, c = ts.reconnect(p), ts.reconnect(c)
-		c.attach(stuck, 2, 1)
+		c.attach(attachment{sub: stuck, gen: 2, credit: 1})
 		wantSeqs(t, c, "1!")
-		p.publishN("news", 10, 10)
+		p.publishN("news", bodySet{count: 10, size: 10})
 		ts.setLimits(stuck, model.Limits{MaxMessages: 5, MaxInFlight: 1})
 		ts.wantPending(stuck, []uint64{1, 1006, 1007, 1008, 1009, 1010})
 	})
@@ -119,14 +119,14 @@ func TestG14StoredBytesFollowTheBacklog(t *testing.T) {
 				for _, n := range tc.keepEvery {
 					sub := ts.subscribe("news", model.Limits{MaxInFlight: 100_000})
 					keepEvery[sub] = n
-					c.attach(sub, 1, 1<<40)
+					c.attach(attachment{sub: sub, gen: 1, credit: 1 << 40})
 				}
 				if tc.history {
 					ts.retain("#", model.Limits{MaxMessages: retained})
 				}
 				kept := map[uint64]bool{}
 				for round := range rounds {
-					p.publishN("news", perRound, 1)
+					p.publishN("news", bodySet{count: perRound, size: 1})
 					acked := map[uint64][]rpc.Deliver{}
 					for _, d := range c.deliveries() {
 						if d.Seq%keepEvery[d.Sub] == 1 {
@@ -136,7 +136,7 @@ func TestG14StoredBytesFollowTheBacklog(t *testing.T) {
 						}
 					}
 					for sub, list := range acked {
-						c.accept(sub, 1, list...)
+						c.accept(onLink{sub: sub, gen: 1}, list...)
 					}
 					time.Sleep(loop.TickInterval)
 					ts.wait()
@@ -171,7 +171,7 @@ func TestSkippedMessagesAreTrimmedOnceTheHistoryPasses(t *testing.T) {
 			address string
 			stored  uint64
 		}{{"news", 110}, {"news", 110}, {"other", 10}} {
-			p.publishN(step.address, 500, 10)
+			p.publishN(step.address, bodySet{count: 500, size: 10})
 			time.Sleep(5 * time.Second)
 			ts.wait()
 			if stored := ts.feedOf("news").Stored.Messages; stored != step.stored {
@@ -186,7 +186,7 @@ func TestMessagesDroppedByMaxAgeAreTrimmedWhileIdle(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		ts.subscribe("news", model.Limits{MaxAgeMS: 60_000})
 		p := ts.connect("r1", 1)
-		p.publishN("news", 500, 1000)
+		p.publishN("news", bodySet{count: 500, size: 1000})
 		time.Sleep(2 * time.Minute)
 		ts.wait()
 		if stored := ts.feedOf("news").Stored; stored.Messages != 0 {
@@ -223,11 +223,11 @@ func TestStatsDescribeKnownSubscriptionsAndNeedAQuorum(t *testing.T) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 48, MaxInFlight: 4})
 		ts.subscribe("other", model.Limits{})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 3, 2)
-		p.publishN("news", 60, 100)
+		c.attach(attachment{sub: sub, gen: 3, credit: 2})
+		p.publishN("news", bodySet{count: 60, size: 100})
 		d := c.deliveries()
-		c.accept(sub, 3, d[0])
-		c.outcome(sub, 3, rpc.Rejected, 0, d[1])
+		c.accept(onLink{sub: sub, gen: 3}, d[0])
+		c.outcome(onLink{sub: sub, gen: 3}, rpc.Rejected, 0, d[1])
 		time.Sleep(30 * time.Second)
 		out := new(pb.StatsResponse)
 		ts.request(&pb.StatsRequest{}, out)

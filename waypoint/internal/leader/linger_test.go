@@ -66,7 +66,7 @@ func TestSolePublisherOfTransactionsIsNeverDelayed(t *testing.T) {
 
 func TestBatchWithoutRoomIsNotDelayed(t *testing.T) {
 	withSlowCommits(t, func(c *Config) { c.CommandBytes = 1000 }, func(t *testing.T, ts *testShard, router *fakeClient) {
-		router.publishN("news", 2, 1000)
+		router.publishN("news", bodySet{count: 2, size: 1000})
 		ts.commitSlowly(1)
 		ts.commitSlowly(1)
 	})
@@ -105,7 +105,7 @@ func TestBatchThatFillsWaitsNoLonger(t *testing.T) {
 	withSlowCommits(t, func(c *Config) { c.CommandBytes = 1000 }, func(t *testing.T, ts *testShard, router *fakeClient) {
 		router.publish("news", "alice", "bob")
 		ts.commitSlowly(2)
-		router.publishN("news", 1, 1000)
+		router.publishN("news", bodySet{count: 1, size: 1000})
 		ts.commitSlowly(1)
 	})
 }

@@ -51,17 +51,17 @@ func TestMetricsFollowTheLeaderAndAreUnregisteredOnClose(t *testing.T) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 2, MaxInFlight: 5})
 		ts.subscribe("full", model.Limits{MaxMessages: 1, Overflow: model.OverflowReject})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 3)
+		c.attach(attachment{sub: sub, gen: 1, credit: 3})
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
-		p.publishN("news", 7, 10)
+		p.publishN("news", bodySet{count: 7, size: 10})
 		time.Sleep(2 * time.Second)
 		ts.raft.release()
 		p.publish("full", "1", "2")
 		p.publish("nobody", "3")
 		p.send(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: 11, Canceled: true}}})
 		d := wantSeqs(t, c, "3 4 5")
-		c.outcome(sub, 1, rpc.Released, 0, d[1])
-		c.accept(sub, 1, d[0])
+		c.outcome(onLink{sub: sub, gen: 1}, rpc.Released, 0, d[1])
+		c.accept(onLink{sub: sub, gen: 1}, d[0])
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 4})
 		time.Sleep(2 * loop.TickInterval)
 		for _, x := range []struct {
@@ -101,12 +101,12 @@ func TestAckSecondsMeasuresOnlyAcceptedDeliveries(t *testing.T) {
 		c := ts.connect("r1", 1)
 		c.publish("news", "1", "2")
 		time.Sleep(time.Second) // in the backlog
-		c.attach(sub, 1, 2)
+		c.attach(attachment{sub: sub, gen: 1, credit: 2})
 		d := wantSeqs(t, c, "1 2")
 		time.Sleep(1500 * time.Millisecond)
-		c.outcome(sub, 1, rpc.Released, 0, d[1])
-		c.accept(sub, 1, d[0])
-		c.accept(sub, 1, d[0]) // a repeat
+		c.outcome(onLink{sub: sub, gen: 1}, rpc.Released, 0, d[1])
+		c.accept(onLink{sub: sub, gen: 1}, d[0])
+		c.accept(onLink{sub: sub, gen: 1}, d[0]) // a repeat
 		if got := metric(t, registry, "ack_seconds", ""); got != 1.5 {
 			t.Errorf("the sum of ack_seconds is %v, want 1.5", got)
 		}
@@ -176,7 +176,7 @@ func TestOldAndLosingSubscriptionsHaveSeries(t *testing.T) {
 		p.publish("old", "1")
 		p.publish("losing", "1")
 		time.Sleep(time.Minute)
-		p.publishN("busy", 6, 100)
+		p.publishN("busy", bodySet{count: 6, size: 100})
 		time.Sleep(time.Minute)
 		wantMetric(t, registry, "subscription_oldest_message_age_seconds", "old", 120)
 
@@ -197,14 +197,14 @@ func TestAgeMetricFollowsTheOldestMessage(t *testing.T) {
 	withShard(t, func(c *Config) { c.Registerer = registry }, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 10, MaxInFlight: 5})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 2)
+		c.attach(attachment{sub: sub, gen: 1, credit: 2})
 		for _, body := range []string{"1", "2"} {
 			p.publish("news", body)
 			time.Sleep(10 * time.Second)
 		}
 		for i, d := range wantSeqs(t, c, "1 2") {
 			wantMetric(t, registry, "subscription_oldest_message_age_seconds", "news", float64(20-9*i))
-			c.accept(sub, 1, d)
+			c.accept(onLink{sub: sub, gen: 1}, d)
 			time.Sleep(time.Second)
 		}
 		wantMetric(t, registry, "subscription_oldest_message_age_seconds", "news", 0)
@@ -237,7 +237,7 @@ func TestSkippedMessagesAreCountedOnce(t *testing.T) {
 	registry := prometheus.NewRegistry()
 	withShard(t, func(c *Config) { c.Registerer = registry }, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 5, Overflow: model.OverflowSuspend})
-		ts.connect("r1", 1).publishN("news", 8, 10)
+		ts.connect("r1", 1).publishN("news", bodySet{count: 8, size: 10})
 		ts.setLimits(sub, model.Limits{MaxMessages: 100})
 		if got := metric(t, registry, "dropped_total", "suspended"); got != 3 {
 			t.Errorf("dropped_total{suspended} = %v, want 3", got)

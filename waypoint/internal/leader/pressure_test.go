@@ -17,7 +17,7 @@ func TestG10PressureIsBroadcast(t *testing.T) {
 		set := func(level rpc.Level) { ts.pressure.Store(&rpc.Pressure{Level: level, Reason: model.ReasonDisk}) }
 		sub := ts.subscribe("news", model.Limits{})
 		a, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 10)
+		c.attach(attachment{sub: sub, gen: 1, credit: 10})
 		a.want("welcome stream 1 last 0")
 		c.want("welcome stream 2 last 0", "attached 1.1 backlog 0")
 		// The warn and low levels refuse nothing.

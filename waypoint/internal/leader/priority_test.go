@@ -35,7 +35,7 @@ func TestPriorityDeliverySortsAnExistingBacklog(t *testing.T) {
 			ts.request(&pb.UpdateCursorsRequest{Start: []*pb.StartCursor{{Sub: sub, Address: "jobs", Owner: "me", Name: "s", Shared: true}}}, nil)
 			a := ts.connect("r1", 1)
 			a.publishPriorities(times, 0, 4, 200, 7)
-			a.attachAll(sub, 1, 1)
+			a.attachAll(attachments{sub: sub, links: 1, credit: 1})
 			wantSeqs(t, a, "1")
 
 			ts.setLimits(sub, byPriority)
@@ -72,14 +72,14 @@ func TestG04FailoverFlagsUrgentMessagesButNotTheBacklog(t *testing.T) {
 		a := ts.connect("r1", 1)
 		a.publishPriorities(3000, 4)
 		a.publishPriorities(1, 9)
-		a.attachAll(sub, 1, 2)
+		a.attachAll(attachments{sub: sub, links: 1, credit: 2})
 		wantSeqs(t, a, "3001 1")
 
 		ts.restart()
 		// While r1 is absent, others get only what it cannot hold.
 		b := ts.connect("r2", 1)
 		b.publishPriorities(1, 9)
-		b.attachAll(sub, 1, 2)
+		b.attachAll(attachments{sub: sub, links: 1, credit: 2})
 		early := b.deliveries()
 
 		ts.connect("r1", 2)
@@ -97,7 +97,7 @@ func TestG04FailoverFlagsUrgentMessagesButNotTheBacklog(t *testing.T) {
 		if len(got) != 3000 || early[0].Seq != 3002 || !got[1].Redelivered {
 			t.Fatalf("got %+v, and then %d messages with %+v as the second", early, len(got), got[1])
 		}
-		b.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, got[len(got)-1])
+		b.outcome(onLink{sub: sub, gen: 1}, rpc.Modified, rpc.FlagFailed, got[len(got)-1])
 		if d := wantSeqs(t, b, "3000x1!")[0]; d.Attempts+d.Interrupted != 1 {
 			t.Errorf("after one failure, an overtaken message comes as %+v", d)
 		}
@@ -111,13 +111,13 @@ func TestG14MixedPrioritiesDrainWithinTheBudget(t *testing.T) {
 		sub := ts.subscribeShared("jobs", model.Limits{PriorityDelivery: model.On, MaxInFlight: 100})
 		a := ts.connect("r1", 1)
 		a.publishPriorities(5000, 4, 9)
-		a.attachAll(sub, 1, 1<<30)
+		a.attachAll(attachments{sub: sub, links: 1, credit: 1 << 30})
 		for round := range 100 {
 			got := a.deliveries()
 			if u := budget.Usage(); len(got) != 100 || u.Tracked+u.Entries > u.Limit {
 				t.Fatalf("round %d has %d deliveries, want a full window; the usage is %+v", round, len(got), u)
 			}
-			a.accept(sub, 1, got...)
+			a.accept(onLink{sub: sub, gen: 1}, got...)
 		}
 	})
 }
@@ -132,7 +132,7 @@ func TestG14SearchBeyondTheBudgetDoesNotStopDelivery(t *testing.T) {
 		sub := ts.subscribeShared("jobs", byPriority)
 		a := ts.connect("r1", 1)
 		a.publishPriorities(1, 4)
-		a.attachAll(sub, 1, 1)
+		a.attachAll(attachments{sub: sub, links: 1, credit: 1})
 		wantSeqs(t, a, "1")
 		a.publishPriorities(300, 4, 9)
 		a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 11})
@@ -148,7 +148,7 @@ func TestUrgentMessageOvertakesLongAfterASearchWithoutDelivery(t *testing.T) {
 		sub := ts.subscribeShared("jobs", byPriority)
 		a := ts.connect("r1", 1)
 		a.publish("jobs", delayedBy(t, time.Hour), delayedBy(t, time.Hour))
-		a.attachAll(sub, 1, 1)
+		a.attachAll(attachments{sub: sub, links: 1, credit: 1})
 		a.send(&pb.Credit{Sub: sub, Gen: 1})
 		a.publishPriorities(1, 4, 4, 9)
 		ts.sleep(2 * time.Second)
@@ -161,8 +161,8 @@ func TestG08SlowSearchDelaysDeliveryOnlyBriefly(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", byPriority)
 		a := ts.connect("r1", 1)
-		a.attachAll(sub, 1, 0)       // so that the messages are cached
-		a.publishPriorities(3000, 4) // too many to search on the loop
+		a.attachAll(attachments{sub: sub, links: 1, credit: 0}) // so that the messages are cached
+		a.publishPriorities(3000, 4)                            // too many to search on the loop
 		a.publishPriorities(1, 9)
 		ts.leader.searcher.Do("other", func(*shard.Machine) { time.Sleep(3 * time.Second) })
 		a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 2})
@@ -181,7 +181,7 @@ func TestG06OvertakenMessagesAreNotDroppedAsInFlight(t *testing.T) {
 		a := ts.connect("r1", 1)
 		a.publishPriorities(3000, 4)
 		a.publishPriorities(1, 9, 4)
-		a.attachAll(sub, 1, 1)
+		a.attachAll(attachments{sub: sub, links: 1, credit: 1})
 		wantSeqs(t, a, "3001")
 
 		ts.restart()
@@ -217,7 +217,7 @@ func TestG15SearchesHoldUpNoRead(t *testing.T) {
 		var subs []uint64
 		for range 2 * message.ReaderGoroutines {
 			sub := ts.subscribeShared("jobs", byPriority)
-			bob.attachAll(sub, 1, 0) // so that the messages are cached
+			bob.attachAll(attachments{sub: sub, links: 1, credit: 0}) // so that the messages are cached
 			subs = append(subs, sub)
 		}
 		bob.publishPriorities(3000, 4) // too many to search on the loop
@@ -231,7 +231,7 @@ func TestG15SearchesHoldUpNoRead(t *testing.T) {
 		if n := jobs.Load(); n != 1 {
 			t.Errorf("%d searches run at once, want 1", n)
 		}
-		alice.attach(backlog, 1, 1)
+		alice.attach(attachment{sub: backlog, gen: 1, credit: 1})
 		wantSeqs(t, alice, "1")
 	})
 }

@@ -27,10 +27,10 @@ func TestG03RebindKeepsTheBacklogAndItsLink(t *testing.T) {
 				ts.unsubscribe(other)
 			}
 			p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-			c.attach(sub, 1, 3)
-			p.publishN("shop.orders", 4, 1)
+			c.attach(attachment{sub: sub, gen: 1, credit: 3})
+			p.publishN("shop.orders", bodySet{count: 4, size: 1})
 			held := wantSeqs(t, c, "1 2 3")
-			c.accept(sub, 1, held[1])
+			c.accept(onLink{sub: sub, gen: 1}, held[1])
 			ts.sleep(time.Minute) // for the trimmer
 
 			ts.rebind(sub, "shop.refunds", "")
@@ -45,7 +45,7 @@ func TestG03RebindKeepsTheBacklogAndItsLink(t *testing.T) {
 			if rest[0].Address != "shop.orders" || rest[1].Address != "shop.refunds" {
 				t.Errorf("the messages came from %q and %q, want the old address and the new one", rest[0].Address, rest[1].Address)
 			}
-			c.accept(sub, 1, held[0], held[2], rest[0], rest[1])
+			c.accept(onLink{sub: sub, gen: 1}, held[0], held[2], rest[0], rest[1])
 			ts.sleep(time.Minute)
 			if feed, _ := ts.machine.Feed(ts.cursor(sub).Feed); feed.Stored.Messages != 0 {
 				t.Errorf("%d messages are still stored", feed.Stored.Messages)
@@ -89,7 +89,7 @@ func TestG14RebindWakesAnIdleConsumerForTheNewAddress(t *testing.T) {
 		sub := ts.subscribe("shop.orders", model.Limits{})
 		ts.subscribe("shop.orders", model.Limits{})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 10)
+		c.attach(attachment{sub: sub, gen: 1, credit: 10})
 		ts.rebind(sub, "shop.*", "")
 		ts.request(&pb.RebindRequest{Sub: sub, Address: "shop.stale", Version: 1}, nil)
 		p.publish("shop.refunds", "1")
@@ -112,7 +112,7 @@ func TestG01RebindContinuesAfterAFailoverAndGainsOnPublishers(t *testing.T) {
 	withShard(t, func(c *Config) { c.CommandBytes = 4096 }, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		other := ts.subscribe("news", model.Limits{})
-		ts.connect("r1", 1).publishN("news", 1000, 1)
+		ts.connect("r1", 1).publishN("news", bodySet{count: 1000, size: 1})
 		start := func() {
 			ts.raft.set(func(f *fakeRaft) { f.hold = true })
 			ts.leader.Handle("meta", &pb.RebindRequest{Sub: sub, Address: "news.#", Version: 1}, func(proto.Message, error) {})
@@ -133,7 +133,7 @@ func TestG01RebindContinuesAfterAFailoverAndGainsOnPublishers(t *testing.T) {
 			if commands == 100 {
 				t.Fatal("the fork does not reach the head")
 			}
-			p.publishN("news", 100, 1) // more than a command takes
+			p.publishN("news", bodySet{count: 100, size: 1}) // more than a command takes
 			ts.raft.applyHeld(true)
 			ts.sleep(10 * time.Millisecond)
 		}
@@ -150,7 +150,7 @@ func TestG06RebindMovesTheRefusalOfAFullBacklog(t *testing.T) {
 		sub := ts.subscribe("shop.orders", model.Limits{MaxMessages: 2, Overflow: model.OverflowReject})
 		other := ts.subscribe("shop.orders", model.Limits{})
 		p := ts.connect("r1", 1)
-		p.publishN("shop.orders", 3, 1)
+		p.publishN("shop.orders", bodySet{count: 3, size: 1})
 		p.receive()
 		ts.rebind(sub, "shop.refunds", "")
 		if got := p.receive(); !strings.Contains(got, "cleared shop.orders") || !strings.Contains(got, "refusing shop.refunds") {
@@ -171,11 +171,11 @@ func TestSeekStopsAtTheLastRebind(t *testing.T) {
 		p.publish("shop.refunds", "1")
 		ts.rebind(sub, "shop.orders,shop.refunds", "")
 		p.publish("shop.refunds", "2")
-		ts.seek(sub, "latest", 0, 0, 1)
+		ts.seek(sub, "latest", seekResult{backlog: 0, replayed: 0, skipped: 1})
 		ts.seekFails(sub, "1", "last edit")
 		ts.seekFails(sub, "-1h", "the earliest is sequence 2")
 		ts.seekFails(sub, "earliest", "the earliest is sequence 2")
-		ts.seek(sub, "2", 1, 1, 0)
+		ts.seek(sub, "2", seekResult{backlog: 1, replayed: 1, skipped: 0})
 	})
 }
 
@@ -196,8 +196,8 @@ func TestBacklogKeepsItsDeadLetterAddressAfterARebind(t *testing.T) {
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		p.publishValues("shop.orders", "a")
 		ts.rebind(sub, "shop.refunds", "")
-		c.attach(sub, 1, 10)
-		c.outcome(sub, 1, rpc.Rejected, 0, wantSeqs(t, c, "1")...)
+		c.attach(attachment{sub: sub, gen: 1, credit: 10})
+		c.outcome(onLink{sub: sub, gen: 1}, rpc.Rejected, 0, wantSeqs(t, c, "1")...)
 		ts.sleep(time.Second)
 		ts.wantMoved(mover.fakeMover, "dead:a(rejected shop.orders/1.1 of s1 x1)")
 	})

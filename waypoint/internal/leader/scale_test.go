@@ -41,7 +41,7 @@ func TestG06LimitsAreExactAmongTenThousandSubscriptions(t *testing.T) {
 		p.receive()
 		entries, before := ts.raft.count(), ts.raft.size()
 		for range published / 50 {
-			p.publishN("news", 50, size)
+			p.publishN("news", bodySet{count: 50, size: size})
 		}
 		if got := p.receive(); len(got) == 0 {
 			t.Fatal("the publishes were not acknowledged")
@@ -57,9 +57,9 @@ func TestG06LimitsAreExactAmongTenThousandSubscriptions(t *testing.T) {
 			if i >= each {
 				cause = model.CauseMaxBytes
 			}
-			ts.wantCounts(i+1, published, min(retained, published), cause)
+			ts.wantCounts(i+1, backlogCounts{total: published, retained: min(retained, published)}, cause)
 		}
-		ts.wantCounts(2*each+1, published, published, model.CauseMaxAge)
+		ts.wantCounts(2*each+1, backlogCounts{total: published, retained: published}, model.CauseMaxAge)
 		time.Sleep(25 * time.Second) // half of the subscriptions with a short max-age have reached it
 		ts.wait()
 		for i := range uint64(each) {
@@ -67,10 +67,10 @@ func TestG06LimitsAreExactAmongTenThousandSubscriptions(t *testing.T) {
 			if 20_000+100*i > 25_000 {
 				retained = published
 			}
-			ts.wantCounts(2*each+i+1, published, retained, model.CauseMaxAge)
+			ts.wantCounts(2*each+i+1, backlogCounts{total: published, retained: retained}, model.CauseMaxAge)
 		}
 		for _, sub := range []uint64{3*each + 1, all / 2, all} {
-			ts.wantCounts(sub, published, published, 0)
+			ts.wantCounts(sub, backlogCounts{total: published, retained: published}, 0)
 		}
 		rejectAmongMany(t, ts, p, 3*each, each, published)
 		if err := ts.machine.Check(); err != nil {
@@ -79,16 +79,19 @@ func TestG06LimitsAreExactAmongTenThousandSubscriptions(t *testing.T) {
 	})
 }
 
-// wantCounts checks that a subscription has retained so many of total messages, and reports the others as a gap with
+// backlogCounts says how many of the messages that were published are still in a backlog.
+type backlogCounts struct{ total, retained uint64 }
+
+// wantCounts checks that a subscription has retained the expected messages, and reports the others as a gap with
 // cause.
-func (ts *testShard) wantCounts(sub, total, retained uint64, cause model.Cause) {
+func (ts *testShard) wantCounts(sub uint64, counts backlogCounts, cause model.Cause) {
 	ts.t.Helper()
 	cur := ts.cursor(sub)
-	lost := total - retained
-	if cur.Backlog.Messages != retained || cur.Dropped.Messages != lost || cur.Gap.Messages != lost {
+	lost := counts.total - counts.retained
+	if cur.Backlog.Messages != counts.retained || cur.Dropped.Messages != lost || cur.Gap.Messages != lost {
 		ts.t.Fatalf("subscription %d has backlog %v, drops %v and a gap of %d; want %d retained and %d dropped",
 			sub, cur.Backlog, cur.Dropped, cur.Gap.Messages,
-			retained, lost)
+			counts.retained, lost)
 	}
 	if lost > 0 && (cur.Causes[cause].Messages != lost || cur.Gap.Causes[cause] != lost || cur.Floor.Seq != lost) {
 		ts.t.Fatalf("subscription %d: want %d dropped for %v, got floor %d and drops %s", sub,
@@ -108,15 +111,15 @@ func rejectAmongMany(t *testing.T, ts *testShard, p *fakeClient, from, n, publis
 	c := ts.connect("r2", 1)
 	for i := range n {
 		sub := from + i + 1
-		p.publishN("news", 3, 100) // only two fit
+		p.publishN("news", bodySet{count: 3, size: 100}) // only two fit
 		reached := fmt.Sprintf("s%d %[2]d/%[2]d", sub, limit(i))
 		p.want(fmt.Sprintf("ack through %[1]d refused %[1]d(limit %[2]s)", p.n, reached), fmt.Sprintf("topics refusing news(%s)", reached))
 		acked := limit(i) - shard.LowMark(limit(i))
-		c.attach(sub, 1, acked)
+		c.attach(attachment{sub: sub, gen: 1, credit: acked})
 		d := c.deliveries()
-		c.accept(sub, 1, d[:acked-1]...)
+		c.accept(onLink{sub: sub, gen: 1}, d[:acked-1]...)
 		p.want() // one message above the low mark
-		c.accept(sub, 1, d[acked-1])
+		c.accept(onLink{sub: sub, gen: 1}, d[acked-1])
 		p.want("topics cleared news")
 	}
 	for i := range n {
@@ -126,7 +129,7 @@ func rejectAmongMany(t *testing.T, ts *testShard, p *fakeClient, from, n, publis
 		}
 	}
 	// No subscription has stored the refused messages.
-	ts.wantCounts(from+n+1, limit(n-1), limit(n-1), 0)
+	ts.wantCounts(from+n+1, backlogCounts{total: limit(n - 1), retained: limit(n - 1)}, 0)
 }
 
 // A publish takes the same command size with one subscription as with 10,000.
@@ -141,7 +144,7 @@ func TestG06IdleSubscriptionsCostNothing(t *testing.T) {
 			ts.request(q, nil)
 			p := ts.connect("r1", 1)
 			before := ts.raft.size()
-			p.publishN("news", 500, 100)
+			p.publishN("news", bodySet{count: 500, size: 100})
 			bytes = ts.raft.size() - before
 		})
 		return bytes

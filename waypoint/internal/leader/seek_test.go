@@ -32,16 +32,19 @@ func (ts *testShard) seekRequest(sub uint64, to string) *pb.SeekRequest {
 	return &pb.SeekRequest{Sub: sub, To: to, Id: rand.Uint64(), Seeks: ts.cursor(sub).Seeks}
 }
 
+// seekResult holds the numbers of messages that a seek reports.
+type seekResult struct{ backlog, replayed, skipped uint64 }
+
 // seek moves a cursor, and checks that a dry run predicts the result.
-func (ts *testShard) seek(sub uint64, to string, backlog, replayed, skipped uint64) {
+func (ts *testShard) seek(sub uint64, to string, expected seekResult) {
 	ts.t.Helper()
 	request := ts.seekRequest(sub, to)
 	for _, request.DryRun = range []bool{true, false} {
 		r := new(pb.SeekResponse)
 		ts.request(request, r)
-		if r.Backlog.Messages != backlog || r.Replayed.Messages != replayed || r.Skipped.Messages != skipped {
+		if r.Backlog.Messages != expected.backlog || r.Replayed.Messages != expected.replayed || r.Skipped.Messages != expected.skipped {
 			ts.t.Fatalf("seek to %s (dry run: %v): got %v, want backlog %d, replayed %d, skipped %d",
-				to, request.DryRun, r, backlog, replayed, skipped)
+				to, request.DryRun, r, expected.backlog, expected.replayed, expected.skipped)
 		}
 	}
 	ts.wait()
@@ -66,20 +69,20 @@ func TestG04SeekReplaysDeliveriesAndIgnoresOldOutcomes(t *testing.T) {
 			ts.retain("news", model.Limits{})
 			sub := ts.subscribe("news", model.Limits{})
 			p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-			c.attach(sub, 1, 4)
-			p.publishN("news", 5, 1)
+			c.attach(attachment{sub: sub, gen: 1, credit: 4})
+			p.publishN("news", bodySet{count: 5, size: 1})
 			old := wantSeqs(t, c, "1 2 3 4")
-			c.accept(sub, 1, old[0], old[1], old[3])
+			c.accept(onLink{sub: sub, gen: 1}, old[0], old[1], old[3])
 			time.Sleep(time.Minute) // for the trimmer
-			ts.seek(sub, "2", 4, 2, 0)
+			ts.seek(sub, "2", seekResult{backlog: 4, replayed: 2, skipped: 0})
 			if failover {
 				ts.restart()
 				c = ts.reconnect(c)
-				c.attach(sub, 1, 10, unackedOf(old[2])...)
+				c.attach(attachment{sub: sub, gen: 1, credit: 10}, unackedOf(old[2])...)
 			} else {
 				c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 14})
 			}
-			c.accept(sub, 1, old[2])
+			c.accept(onLink{sub: sub, gen: 1}, old[2])
 			again := c.deliveries()
 			if len(again) != 4 || ts.backlog(sub) != 4 {
 				t.Fatalf("got [%s] and a backlog of %d, want messages 2 to 5 in both", seqs(again), ts.backlog(sub))
@@ -89,7 +92,7 @@ func TestG04SeekReplaysDeliveriesAndIgnoresOldOutcomes(t *testing.T) {
 					t.Errorf("delivery %d is %s", i, show(&d))
 				}
 			}
-			c.accept(sub, 1, again...)
+			c.accept(onLink{sub: sub, gen: 1}, again...)
 			if s := ts.stats(sub); s.Enqueued != 4 || s.Acknowledged != 4 || s.Seeks != 1 {
 				t.Fatalf("got %v, want 4 messages stored and acknowledged in generation 1", s)
 			}
@@ -101,9 +104,9 @@ func TestG06SeekForwardReportsTheSkippedMessages(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 2, Overflow: model.OverflowSuspend})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, 2)
-		p.publishN("news", 6, 1)
-		c.accept(sub, 1, wantSeqs(t, c, "1 2")[1])
+		c.attach(attachment{sub: sub, gen: 1, credit: 2})
+		p.publishN("news", bodySet{count: 6, size: 1})
+		c.accept(onLink{sub: sub, gen: 1}, wantSeqs(t, c, "1 2")[1])
 		ts.seekFails(sub, "earliest", "no policy retains")
 		ts.seekFails(sub, "8", "the next one is 7")
 
@@ -138,14 +141,14 @@ func TestSeekBackfillsAView(t *testing.T) {
 		}
 		n := uint64(len(want))
 		plain, sub := ts.subscribe("news.eu", model.Limits{}), ts.subscribeSelector("news.*", "color = 'red'", model.Limits{})
-		ts.seek(plain, "earliest", 2*n, 2*n, 0)
-		ts.seek(sub, want[n/2], n/2, n/2, 0)
-		ts.seek(sub, "earliest", n, n/2, 0)
+		ts.seek(plain, "earliest", seekResult{backlog: 2 * n, replayed: 2 * n, skipped: 0})
+		ts.seek(sub, want[n/2], seekResult{backlog: n / 2, replayed: n / 2, skipped: 0})
+		ts.seek(sub, "earliest", seekResult{backlog: n, replayed: n / 2, skipped: 0})
 		ts.unsubscribe(history)
 		ts.unsubscribe(plain)
 		ts.restart()
 		c = ts.reconnect(c)
-		c.attach(sub, 1, 10_000)
+		c.attach(attachment{sub: sub, gen: 1, credit: 10_000})
 		for _, d := range wantSeqs(t, c, strings.Join(want, " ")) {
 			if d.Address != "news.eu" || string(d.Payload) != colored("red", 3000) {
 				t.Fatalf("message %d came from %q with %d bytes", d.Seq, d.Address, len(d.Payload))
@@ -163,14 +166,14 @@ func TestHistoryInheritsFromNestedOnes(t *testing.T) {
 		var want []string
 		for range rounds {
 			for _, address := range []string{"news.eu.de", "news.us", "news.eu.fr"} {
-				p.publishN(address, perAddress, 1)
+				p.publishN(address, bodySet{count: perAddress, size: 1})
 				want = append(want, slices.Repeat([]string{address}, perAddress)...)
 			}
 		}
 		wide := ts.retain("news.#", model.Limits{})
-		p.publishN("news.asia", 1, 1)
+		p.publishN("news.asia", bodySet{count: 1, size: 1})
 		want = append(want, "news.asia")
-		ts.seek(wide, "earliest", uint64(len(want)), uint64(len(want))-1, 0)
+		ts.seek(wide, "earliest", seekResult{backlog: uint64(len(want)), replayed: uint64(len(want)) - 1, skipped: 0})
 		for _, sub := range old {
 			ts.unsubscribe(sub)
 		}
@@ -178,9 +181,9 @@ func TestHistoryInheritsFromNestedOnes(t *testing.T) {
 		ts.restart()
 
 		reader := ts.subscribe("news.#", model.Limits{MaxInFlight: 10_000})
-		ts.seek(reader, "earliest", uint64(len(want)), uint64(len(want)), 0)
+		ts.seek(reader, "earliest", seekResult{backlog: uint64(len(want)), replayed: uint64(len(want)), skipped: 0})
 		c = ts.reconnect(c)
-		c.attach(reader, 1, 10_000)
+		c.attach(attachment{sub: reader, gen: 1, credit: 10_000})
 		var got []string
 		for _, d := range c.deliveries() {
 			got = append(got, d.Address)
@@ -191,7 +194,7 @@ func TestHistoryInheritsFromNestedOnes(t *testing.T) {
 
 		// The narrower history takes its part, and then drops what exceeds its own limit.
 		narrow := ts.retain("news.us", model.Limits{MaxMessages: 100})
-		ts.seek(narrow, "earliest", rounds*perAddress, rounds*perAddress, 0)
+		ts.seek(narrow, "earliest", seekResult{backlog: rounds * perAddress, replayed: rounds * perAddress, skipped: 0})
 		ts.unsubscribe(wide)
 		ts.sleep(time.Second)
 		if got := ts.backlog(narrow); got != 100 {
@@ -206,17 +209,17 @@ func TestHistoryDoesNotInheritAcrossAHole(t *testing.T) {
 		ts.retain("news.eu", model.Limits{})
 		sub := ts.subscribe("news.#", model.Limits{})
 		p := ts.connect("r1", 1)
-		p.attach(sub, 1, 10)
-		p.publishN("news.eu", 3, 1)
+		p.attach(attachment{sub: sub, gen: 1, credit: 10})
+		p.publishN("news.eu", bodySet{count: 3, size: 1})
 		deliveries := p.deliveries()
-		p.accept(sub, 1, deliveries[1])
+		p.accept(onLink{sub: sub, gen: 1}, deliveries[1])
 		ts.sleep(2 * disk.TrimDelay)
 
 		wide := ts.retain("news.#", model.Limits{})
 		ts.seekFails(wide, "earliest", "out of order")
-		p.accept(sub, 1, deliveries[0])
+		p.accept(onLink{sub: sub, gen: 1}, deliveries[0])
 		ts.sleep(2 * disk.TrimDelay)
-		ts.seek(wide, "earliest", 3, 3, 0)
+		ts.seek(wide, "earliest", seekResult{backlog: 3, replayed: 3, skipped: 0})
 	})
 }
 
@@ -226,16 +229,16 @@ func TestHistoryThatWaitsForAHoleStopsNoReader(t *testing.T) {
 		ts.retain("news.eu", model.Limits{})
 		sub := ts.subscribe("news.#", model.Limits{})
 		p := ts.connect("r1", 1)
-		p.attach(sub, 1, 10)
-		p.publishN("news.eu", 3, 1)
-		p.accept(sub, 1, p.deliveries()[1])
+		p.attach(attachment{sub: sub, gen: 1, credit: 10})
+		p.publishN("news.eu", bodySet{count: 3, size: 1})
+		p.accept(onLink{sub: sub, gen: 1}, p.deliveries()[1])
 		ts.sleep(2 * disk.TrimDelay)
 		ts.retain("news.us", model.Limits{}) // begins after the hole
-		p.publishN("news.us", 2, 1)
+		p.publishN("news.us", bodySet{count: 2, size: 1})
 
 		wide := ts.retain("news.#", model.Limits{})
 		ts.seekFails(wide, "earliest", "out of order")
-		ts.seek(ts.subscribe("news.us", model.Limits{}), "earliest", 2, 2, 0)
+		ts.seek(ts.subscribe("news.us", model.Limits{}), "earliest", seekResult{backlog: 2, replayed: 2, skipped: 0})
 	})
 }
 
@@ -244,7 +247,7 @@ func TestHistoryInheritsAfterAnExpiry(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		ts.retain("news.eu", model.Limits{})
 		p := ts.connect("r1", 1)
-		p.publishN("news.eu", 3, 1)
+		p.publishN("news.eu", bodySet{count: 3, size: 1})
 		wide := ts.retain("news.#", model.Limits{})
 		shortLived := amqp.Message{Header: &amqp.Header{TTL: amqp.Optional[uint32]{Value: 100, Set: true}}}
 		p.publish("news.us", string(shortLived.Append(nil)))
@@ -255,8 +258,8 @@ func TestHistoryInheritsAfterAnExpiry(t *testing.T) {
 
 		reader := ts.subscribe("news.*", model.Limits{})
 		ts.seekFails(reader, "earliest", "still taking over")
-		ts.seek(wide, "earliest", 4, 4, 0)
-		ts.seek(reader, "earliest", 4, 4, 0)
+		ts.seek(wide, "earliest", seekResult{backlog: 4, replayed: 4, skipped: 0})
+		ts.seek(reader, "earliest", seekResult{backlog: 4, replayed: 4, skipped: 0})
 	})
 }
 
@@ -265,11 +268,11 @@ func TestG06AdjustedStartReportsDroppedHistory(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		ts.retain("news.#", model.Limits{MaxMessages: 3})
 		p := ts.connect("r1", 1)
-		p.publishN("news.eu", 2, 1)
+		p.publishN("news.eu", bodySet{count: 2, size: 1})
 		ts.sleep(time.Minute)
 		ts.wantStart("news.eu", "-1h", "backlog 2, adjusted")
 
-		p.publishN("news.eu", 3, 1)
+		p.publishN("news.eu", bodySet{count: 3, size: 1})
 		ts.sleep(time.Minute)
 		ts.restart()
 		ts.wantStart("news.eu", "-1h", "backlog 3, adjusted, gap max-messages")
@@ -278,7 +281,7 @@ func TestG06AdjustedStartReportsDroppedHistory(t *testing.T) {
 		ts.wantStart("news.eu", "-30s", "backlog 0")
 
 		// A history that inherits knows of the drops too.
-		ts.seek(ts.retain("news.eu", model.Limits{}), "earliest", 3, 3, 0)
+		ts.seek(ts.retain("news.eu", model.Limits{}), "earliest", seekResult{backlog: 3, replayed: 3, skipped: 0})
 		ts.unsubscribe(1)
 		ts.wantStart("news.eu", "-1h", "backlog 3, adjusted, gap max-messages")
 	})
@@ -323,11 +326,11 @@ func TestWidenedHistoryIsCompleteOnlyForItsOldAddresses(t *testing.T) {
 		narrow := ts.retain("news.eu", model.Limits{})
 		p := ts.connect("r1", 1)
 		for range 2 {
-			p.publishN("news.eu", 2, 1)
+			p.publishN("news.eu", bodySet{count: 2, size: 1})
 			ts.sleep(time.Minute)
 		}
 		wide := ts.replaceHistories("news.#", model.Limits{}, narrow)
-		p.publishN("news.us", 1, 1)
+		p.publishN("news.us", bodySet{count: 1, size: 1})
 		ts.sleep(time.Minute) // 1 and 2 are now three minutes old, 3 and 4 two, and 5 one
 		ts.restart()
 
@@ -354,7 +357,7 @@ func TestG06MergedHistoryReportsTheDropsOfAPart(t *testing.T) {
 		us, eu := ts.retain("news.us", model.Limits{}), ts.retain("news.eu.#", model.Limits{MaxMessages: 1})
 		p := ts.connect("r1", 1)
 		for _, address := range []string{"news.us", "news.eu.de", "news.eu.de", "news.us"} {
-			p.publishN(address, 1, 1)
+			p.publishN(address, bodySet{count: 1, size: 1})
 			ts.sleep(time.Minute)
 		}
 		wide := ts.replaceHistories("news.#", model.Limits{}, us, eu)
@@ -385,11 +388,11 @@ func TestSeekIsNeverClamped(t *testing.T) {
 		sub := ts.subscribe("news.eu", model.Limits{})
 		p := ts.connect("r1", 1)
 		for range 3 {
-			p.publishN("news.eu", 2, 1)
+			p.publishN("news.eu", bodySet{count: 2, size: 1})
 			time.Sleep(25 * time.Second)
 		}
-		ts.seek(sub, "-74s", 4, 0, 2) // within its own backlog
-		ts.seek(sub, "latest", 0, 0, 4)
+		ts.seek(sub, "-74s", seekResult{backlog: 4, replayed: 0, skipped: 2}) // within its own backlog
+		ts.seek(sub, "latest", seekResult{backlog: 0, replayed: 0, skipped: 4})
 		time.Sleep(5 * time.Second) // the messages are now 80, 55 and 30 seconds old
 		ts.restart()
 		ts.seekFails(sub, "2", "the earliest is sequence 3")
@@ -399,12 +402,12 @@ func TestSeekIsNeverClamped(t *testing.T) {
 		ts.setLimits(sub, model.Limits{MaxAgeMS: 40_000})
 		ts.seekFails(sub, "earliest", "would be 55s old, but max-age is 40s")
 		ts.setLimits(sub, model.Limits{})
-		ts.seek(sub, "-70s", 4, 4, 0) // older than retain-age, but nothing since then is missing
-		ts.seek(sub, "-31s", 2, 0, 2)
-		ts.seek(sub, "latest", 0, 0, 2)
+		ts.seek(sub, "-70s", seekResult{backlog: 4, replayed: 4, skipped: 0}) // older than retain-age, but nothing since then is missing
+		ts.seek(sub, "-31s", seekResult{backlog: 2, replayed: 0, skipped: 2})
+		ts.seek(sub, "latest", seekResult{backlog: 0, replayed: 0, skipped: 2})
 
 		time.Sleep(2 * time.Minute)
-		ts.seek(sub, "-90s", 0, 0, 0)
+		ts.seek(sub, "-90s", seekResult{backlog: 0, replayed: 0, skipped: 0})
 		for _, feed := range ts.machine.Feeds() {
 			if feed.Stored.Messages > 0 {
 				t.Errorf("%s still stores %d messages", feed.Address, feed.Stored.Messages)
@@ -423,18 +426,18 @@ func TestSeekOnAQueueRedeliversAndIgnoresOldOutcomes(t *testing.T) {
 		sub := ts.subs
 		ts.request(&pb.UpdateCursorsRequest{Start: []*pb.StartCursor{{Sub: sub, Address: "jobs", Shared: true}}}, nil)
 		p, a, b := ts.connect("r1", 1), ts.connect("r2", 1), ts.connect("r3", 1)
-		a.attach(sub, 1, 2)
-		p.publishN("jobs", 2, 1)
+		a.attach(attachment{sub: sub, gen: 1, credit: 2})
+		p.publishN("jobs", bodySet{count: 2, size: 1})
 		held := wantSeqs(t, a, "1 2")
-		a.accept(sub, 1, held[0])
-		ts.seek(sub, "earliest", 2, 1, 0)
-		b.attach(sub, 1, 10)
+		a.accept(onLink{sub: sub, gen: 1}, held[0])
+		ts.seek(sub, "earliest", seekResult{backlog: 2, replayed: 1, skipped: 0})
+		b.attach(attachment{sub: sub, gen: 1, credit: 10})
 		again := b.deliveries()
-		a.outcome(sub, 1, rpc.Rejected, 0, held[1])
+		a.outcome(onLink{sub: sub, gen: 1}, rpc.Rejected, 0, held[1])
 		if len(again) != 2 || ts.backlog(sub) != 2 {
 			t.Fatalf("got [%s] and a backlog of %d, want both messages", seqs(again), ts.backlog(sub))
 		}
-		b.accept(sub, 1, again...)
+		b.accept(onLink{sub: sub, gen: 1}, again...)
 		if s := ts.stats(sub); s.Acknowledged != 2 || s.Dropped != 0 {
 			t.Fatalf("got %v, want 2 messages acknowledged", s)
 		}
@@ -446,12 +449,12 @@ func TestG11NoLocalCannotReplay(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		ts.retain("news", model.Limits{})
 		p := ts.connect("r1", 1)
-		p.publishN("news", 2, 1)
+		p.publishN("news", bodySet{count: 2, size: 1})
 		sub := ts.subscribeSelector("news", selector.Exclude(7, ""), model.Limits{})
-		p.publishN("news", 2, 1)
+		p.publishN("news", bodySet{count: 2, size: 1})
 		ts.seekFails(sub, "earliest", "no-local")
 		ts.seekFails(sub, "1", "no-local")
-		ts.seek(sub, "latest", 0, 0, 2)
+		ts.seek(sub, "latest", seekResult{backlog: 0, replayed: 0, skipped: 2})
 	})
 }
 
@@ -461,12 +464,12 @@ func TestReplayYieldsToLiveMessages(t *testing.T) {
 		const n = 5 * replay.PacedReadMessages // 2n must fit in the default max-in-flight, since none is acknowledged
 		ts.retain("old", model.Limits{})
 		old := ts.subscribe("old", model.Limits{})
-		ts.connect("r1", 1).publishN("old", 2*n, 1)
-		ts.seek(old, "earliest", 2*n, 0, 0)
+		ts.connect("r1", 1).publishN("old", bodySet{count: 2 * n, size: 1})
+		ts.seek(old, "earliest", seekResult{backlog: 2 * n, replayed: 0, skipped: 0})
 		ts.restart()
 		ts.deliverLiveMessage()
 		replayer := ts.connect("r2", 1)
-		replayer.attach(old, 1, n)
+		replayer.attach(attachment{sub: old, gen: 1, credit: n})
 		got := len(replayer.deliveries())
 		if got > replay.PacedReadMessages {
 			t.Fatalf("%d messages were replayed at once beside a live subscriber", got)
@@ -485,7 +488,7 @@ func TestG15PacedReplaysLeaveReadMemoryToOthers(t *testing.T) {
 		const n = 5 * replay.PacedReadMessages
 		ts.retain("old", model.Limits{})
 		behind := ts.subscribe("old", model.Limits{})
-		ts.connect("r1", 1).publishN("old", n, 1)
+		ts.connect("r1", 1).publishN("old", bodySet{count: n, size: 1})
 		var replays []uint64
 		for range 10 {
 			replays = append(replays, ts.subscribeFromEarliest("old", "crowd"))
@@ -493,12 +496,12 @@ func TestG15PacedReplaysLeaveReadMemoryToOthers(t *testing.T) {
 		ts.deliverLiveMessage()
 		replayer := ts.connect("r2", 1)
 		for _, sub := range replays {
-			replayer.attach(sub, 1, n)
+			replayer.attach(attachment{sub: sub, gen: 1, credit: n})
 		}
 		ts.wait()
 
 		consumer := ts.connect("r3", 1)
-		consumer.attach(behind, 1, n)
+		consumer.attach(attachment{sub: behind, gen: 1, credit: n})
 		if got := len(consumer.deliveries()); got != n {
 			t.Errorf("a consumer beside the replays got %d messages, want %d", got, n)
 		}
@@ -523,7 +526,7 @@ func TestG15ReplayDoesNotQueueBehindACrowdOfReplays(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			withShard(t, nil, func(t *testing.T, ts *testShard) {
 				ts.retain("old", model.Limits{})
-				ts.connect("r1", 1).publishN("old", n, 1)
+				ts.connect("r1", 1).publishN("old", bodySet{count: n, size: 1})
 				var crowd []uint64
 				for range 200 {
 					crowd = append(crowd, ts.subscribeFromEarliest("old", "crowd"))
@@ -532,14 +535,14 @@ func TestG15ReplayDoesNotQueueBehindACrowdOfReplays(t *testing.T) {
 				ts.deliverLiveMessage()
 				crowded := ts.connect("r2", 1)
 				for _, sub := range crowd {
-					crowded.attach(sub, 1, 1)
+					crowded.attach(attachment{sub: sub, gen: 1, credit: 1})
 				}
 				if test.crowdEnds {
 					ts.request(&pb.UpdateCursorsRequest{End: crowd}, nil)
 				}
 
 				replayer := ts.connect("r3", 1)
-				replayer.attach(sub, 1, n)
+				replayer.attach(attachment{sub: sub, gen: 1, credit: n})
 				ts.sleep(test.finishesIn)
 				if got := len(replayer.deliveries()); got != n {
 					t.Errorf("%d messages were replayed in %v, want %d", got, test.finishesIn, n)
@@ -552,7 +555,7 @@ func TestG15ReplayDoesNotQueueBehindACrowdOfReplays(t *testing.T) {
 func TestG15UsersTakeTurnsToIndexTheHistory(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		ts.retain("old.#", model.Limits{})
-		ts.connect("r1", 1).publishN("old.news", 500, 1)
+		ts.connect("r1", 1).publishN("old.news", bodySet{count: 500, size: 1})
 		ts.deliverLiveMessage()
 		var crowd sync.WaitGroup
 		defer crowd.Wait()
@@ -608,14 +611,14 @@ func TestReplayIsNotPacedIfItsBacklogCouldOverflow(t *testing.T) {
 				ts.retain("old", model.Limits{})
 				sub := ts.subscribe("old", test.limits)
 				publisher := ts.connect("r1", 1)
-				publisher.publishN("old", n, size)
-				ts.seek(sub, "earliest", n, 0, 0)
-				publisher.publishN("old", test.arrivals, size)
+				publisher.publishN("old", bodySet{count: n, size: size})
+				ts.seek(sub, "earliest", seekResult{backlog: n, replayed: 0, skipped: 0})
+				publisher.publishN("old", bodySet{count: test.arrivals, size: size})
 				ts.deliverLiveMessage()
 
 				replayer := ts.connect("r2", 1)
 				const credit = n / 2
-				replayer.attach(sub, 1, credit)
+				replayer.attach(attachment{sub: sub, gen: 1, credit: credit})
 				want := credit
 				if test.paced {
 					want = replay.PacedReadMessages
@@ -631,8 +634,8 @@ func TestReplayIsNotPacedIfItsBacklogCouldOverflow(t *testing.T) {
 // deliverLiveMessage makes the shard pace its replays for replay.LiveTrafficWindow.
 func (ts *testShard) deliverLiveMessage() {
 	listener := ts.connect("listener", 1)
-	listener.attach(ts.subscribe("live", model.Limits{}), 1, 10)
-	listener.publishN("live", 1, 1)
+	listener.attach(attachment{sub: ts.subscribe("live", model.Limits{}), gen: 1, credit: 10})
+	listener.publishN("live", bodySet{count: 1, size: 1})
 	ts.wait()
 }
 
@@ -644,9 +647,9 @@ func TestMessageCanBecomeADeadLetterAgainAfterASeek(t *testing.T) {
 		sub := ts.subscribe("jobs", model.Limits{})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		p.publishValues("jobs", "a")
-		c.attach(sub, 1, 10)
+		c.attach(attachment{sub: sub, gen: 1, credit: 10})
 		o.set(func(o *fakeMover) { o.fail = errors.New("away") })
-		c.outcome(sub, 1, rpc.Rejected, 0, wantSeqs(t, c, "1")...)
+		c.outcome(onLink{sub: sub, gen: 1}, rpc.Rejected, 0, wantSeqs(t, c, "1")...)
 		sought := make(chan error, 1)
 		request := ts.seekRequest(sub, "earliest")
 		go func() { sought <- ts.tryRequest(request, nil) }()
@@ -660,7 +663,7 @@ func TestMessageCanBecomeADeadLetterAgainAfterASeek(t *testing.T) {
 		}
 		ts.wait()
 		o.set(func(o *fakeMover) { o.fail = errors.New("away") })
-		c.outcome(sub, 1, rpc.Rejected, 0, c.deliveries()...)
+		c.outcome(onLink{sub: sub, gen: 1}, rpc.Rejected, 0, c.deliveries()...)
 		ts.restart()
 		o.set(func(o *fakeMover) { o.fail = nil })
 		ts.sleep(time.Minute)
@@ -676,7 +679,7 @@ func TestMessageCanBeRequeuedAgainAfterASeek(t *testing.T) {
 		ts.connect("r1", 1).publishValues("dead", "a")
 		for range 2 {
 			wantResponse(t, ts.requeue(&pb.RequeueRequest{Sub: sub, To: "jobs", Count: 1}), "{Requeued:1 Busy:0 Failed:[] Next:0} <nil>")
-			ts.seek(sub, "earliest", 1, 1, 0)
+			ts.seek(sub, "earliest", seekResult{backlog: 1, replayed: 1, skipped: 0})
 		}
 		ts.wantMoved(o, "jobs:a jobs:a")
 	})
@@ -692,10 +695,10 @@ func TestReaderCreatesNoDeadLetters(t *testing.T) {
 		}}, nil)
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		p.publishValues("jobs", "a", "b")
-		c.attach(sub, 1, 2)
+		c.attach(attachment{sub: sub, gen: 1, credit: 2})
 		d := wantSeqs(t, c, "1 2")
-		c.outcome(sub, 1, rpc.Rejected, 0, d[0])
-		c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[1])
+		c.outcome(onLink{sub: sub, gen: 1}, rpc.Rejected, 0, d[0])
+		c.outcome(onLink{sub: sub, gen: 1}, rpc.Modified, rpc.FlagFailed, d[1])
 		p.publish("jobs", withTTL(time.Second))
 		ts.sleep(time.Minute)
 		if got := ts.dropCauses(sub); got != "rejected:1 expired:1 max-deliveries:1" {
@@ -710,11 +713,11 @@ func TestSeekBackRepairsTheGap(t *testing.T) {
 		ts.retain("news", model.Limits{})
 		sub, p := ts.subscribe("news", model.Limits{}), ts.connect("r1", 1)
 		for range 2 {
-			p.publishN("news", 2, 1)
-			ts.seek(sub, "latest", 0, 0, 2)
+			p.publishN("news", bodySet{count: 2, size: 1})
+			ts.seek(sub, "latest", seekResult{backlog: 0, replayed: 0, skipped: 2})
 		}
 		for _, x := range []struct{ to, replayed, gap uint64 }{{3, 2, 2}, {2, 1, 2}, {1, 1, 0}} {
-			ts.seek(sub, fmt.Sprint(x.to), 5-x.to, x.replayed, 0)
+			ts.seek(sub, fmt.Sprint(x.to), seekResult{backlog: 5 - x.to, replayed: x.replayed, skipped: 0})
 			ts.restart()
 			if gap := ts.cursor(sub).Gap; gap.Messages != x.gap {
 				t.Errorf("after a seek to %d the gap is %+v, want %d messages", x.to, gap, x.gap)
@@ -735,6 +738,6 @@ func TestSeekWaitsForATransaction(t *testing.T) {
 		if err := <-sought; err != nil || response.Skipped.Messages != 2 {
 			t.Fatalf("got %v, %v, want the 2 messages outside the transaction skipped", response, err)
 		}
-		x.wantBacklogs(0, 1)
+		x.wantBacklogs(backlogs{in: 0, out: 1})
 	})
 }

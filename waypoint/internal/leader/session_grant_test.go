@@ -29,7 +29,7 @@ func TestG13RestrictedRouterCannotAttachByID(t *testing.T) {
 			sub := uint64(i + 1)
 			ts.request(&pb.UpdateCursorsRequest{Start: []*pb.StartCursor{{Sub: sub, Address: x.address, Owner: x.owner}}}, nil)
 			member.publish(x.address, "secret")
-			rogue.attach(sub, 1000, 10)
+			rogue.attach(attachment{sub: sub, gen: 1000, credit: 10})
 			got := rogue.receive()
 			if strings.Contains(got, "secret") != x.allowed ||
 				(!x.allowed && (!strings.Contains(got, string(amqp.ErrCondUnauthorizedAccess)) || ts.cursor(sub).Gen != 0)) {
@@ -66,7 +66,7 @@ func TestG04RefusedLinkInterruptsItsDeliveries(t *testing.T) {
 				sub := ts.subscribeShared("jobs", model.Limits{})
 				member, router := ts.connect("a", 1), ts.connect("r", 1)
 				member.publish("jobs", "job")
-				router.attach(sub, 1, 1)
+				router.attach(attachment{sub: sub, gen: 1, credit: 1})
 				router.send(&pb.ReattachDone{})
 				held := router.deliveries()
 				if len(held) != 1 {
@@ -79,10 +79,10 @@ func TestG04RefusedLinkInterruptsItsDeliveries(t *testing.T) {
 					member = ts.reconnect(member)
 				}
 				router = ts.reconnect(router)
-				router.attach(sub, 1, 0, unackedOf(held...)...)
+				router.attach(attachment{sub: sub, gen: 1, credit: 0}, unackedOf(held...)...)
 				router.send(&pb.ReattachDone{})
 
-				member.attach(sub, 2, 1)
+				member.attach(attachment{sub: sub, gen: 2, credit: 1})
 				member.send(&pb.ReattachDone{})
 				if again := member.deliveries(); len(again) != 1 || again[0].Attempts+again[0].Interrupted == 0 {
 					t.Errorf("got the deliveries %+v, want one with a higher count", again)

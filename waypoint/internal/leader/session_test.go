@@ -122,10 +122,10 @@ func TestAttachPrefixesAreJoinedAndOutcomeAcksAreSplit(t *testing.T) {
 		const n = 10_000
 		sub := ts.subscribe("news", model.Limits{MaxInFlight: n})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		c.attach(sub, 1, n)
-		p.publishN("news", n, 1)
+		c.attach(attachment{sub: sub, gen: 1, credit: n})
+		p.publishN("news", bodySet{count: n, size: 1})
 		d := c.deliveries()
-		c.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable, d[:10]...)
+		c.outcome(onLink{sub: sub, gen: 1}, rpc.Modified, rpc.FlagUndeliverable, d[:10]...)
 		c.disconnect()
 		ts.restart()
 		v := &sizeRecorder{Conn: &fakeClient{ts: ts, name: "r2", incarnation: 1, stream: c.stream}}
@@ -143,7 +143,7 @@ func TestAttachPrefixesAreJoinedAndOutcomeAcksAreSplit(t *testing.T) {
 		wantSeqs(t, c, "")
 		// The acknowledgement of many outcomes is split.
 		v.list = nil
-		c.accept(sub, 1, d[10:]...)
+		c.accept(onLink{sub: sub, gen: 1}, d[10:]...)
 		settled := 0
 		for _, m := range v.list {
 			if m, ok := m.(*rpc.OutcomeAck); ok {

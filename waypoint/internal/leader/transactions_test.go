@@ -58,7 +58,7 @@ func withTransactions(t *testing.T, in, out model.Limits, test func(t *testing.T
 		ts.subscribe("out", out)
 		x.a = ts.connect("a", 1)
 		x.a.publishValues("in", "m1", "m2", "m3")
-		x.a.attach(1, 1, 2)
+		x.a.attach(attachment{sub: 1, gen: 1, credit: 2})
 		x.a.send(&pb.ReattachDone{})
 		if x.held = x.a.deliveries(); len(x.held) != 2 {
 			t.Fatalf("got %d deliveries, want 2", len(x.held))
@@ -124,10 +124,13 @@ func (x *txnTest) finish(id *pb.TransactionID, commit bool) {
 	x.wait()
 }
 
-func (x *txnTest) wantBacklogs(in, out int) {
+// backlogs holds the numbers of messages in the two subscriptions of a txnTest.
+type backlogs struct{ in, out int }
+
+func (x *txnTest) wantBacklogs(want backlogs) {
 	x.t.Helper()
-	if gotIn, gotOut := x.pending(1), x.pending(2); len(gotIn) != in || len(gotOut) != out {
-		x.t.Fatalf("the backlogs are %v and %v, want %d and %d messages", gotIn, gotOut, in, out)
+	if gotIn, gotOut := x.pending(1), x.pending(2); len(gotIn) != want.in || len(gotOut) != want.out {
+		x.t.Fatalf("the backlogs are %v and %v, want %d and %d messages", gotIn, gotOut, want.in, want.out)
 	}
 }
 
@@ -142,7 +145,7 @@ func TestTransactionInOneShardIsOneEntry(t *testing.T) {
 	withTransactions(t, model.Limits{}, model.Limits{MaxMessages: 2}, func(t *testing.T, x *txnTest) {
 		before := x.raft.count()
 		x.a.commit(part(x.held, "o1", "o2", "o3"), 0)
-		x.wantBacklogs(1, 2) // drop-oldest has made room
+		x.wantBacklogs(backlogs{in: 1, out: 2}) // drop-oldest has made room
 		if n := x.raft.count() - before; n != 1 {
 			t.Errorf("the transaction took %d entries", n)
 		}
@@ -173,21 +176,21 @@ func TestRefusedTransactionHasNoEffect(t *testing.T) {
 		if got := x.a.receive(); !strings.Contains(got, "ack through 7 refused 4(transaction-size s2 3/2)") {
 			t.Fatalf("got %q", got)
 		}
-		x.wantBacklogs(4, 1)
+		x.wantBacklogs(backlogs{in: 4, out: 1})
 		x.a.commit(part(x.held, "o"), 0)
-		x.wantBacklogs(2, 2)
+		x.wantBacklogs(backlogs{in: 2, out: 2})
 	})
 }
 
 func TestTransactionNeedsItsDeliveries(t *testing.T) {
 	for name, lose := range map[string]func(*txnTest){
-		"acknowledged": func(x *txnTest) { x.a.accept(1, 1, x.held[1]) },
-		"timed out":    func(x *txnTest) { x.a.outcome(1, 1, rpc.Modified, rpc.FlagFailed, x.held[1]) },
+		"acknowledged": func(x *txnTest) { x.a.accept(onLink{sub: 1, gen: 1}, x.held[1]) },
+		"timed out":    func(x *txnTest) { x.a.outcome(onLink{sub: 1, gen: 1}, rpc.Modified, rpc.FlagFailed, x.held[1]) },
 		"redelivered": func(x *txnTest) {
-			x.a.outcome(1, 1, rpc.Modified, rpc.FlagFailed, x.held[1])
+			x.a.outcome(onLink{sub: 1, gen: 1}, rpc.Modified, rpc.FlagFailed, x.held[1])
 			x.a.send(&pb.Credit{Sub: 1, Gen: 1, Limit: 3})
 		},
-		"stolen":  func(x *txnTest) { x.connect("b", 1).attach(1, 2, 3) },
+		"stolen":  func(x *txnTest) { x.connect("b", 1).attach(attachment{sub: 1, gen: 2, credit: 3}) },
 		"dropped": func(x *txnTest) { x.request(&pb.DropMessagesRequest{Sub: 1, Seq: x.held[1].Seq}, nil) },
 		"locked":  func(x *txnTest) { x.prepare(part(x.held[1:]), 0) },
 	} {
@@ -196,7 +199,7 @@ func TestTransactionNeedsItsDeliveries(t *testing.T) {
 				lose(x)
 				before := len(x.pending(1))
 				x.a.commit(part(x.held, "o"), model.ReasonDeliveryLost)
-				x.wantBacklogs(before, 0)
+				x.wantBacklogs(backlogs{in: before, out: 0})
 			})
 		})
 	}
@@ -210,8 +213,8 @@ func TestTransactionWaitsForReattach(t *testing.T) {
 		a.receive()
 		a.send(a.partBatch(part(x.held, "o")))
 		a.want()
-		a.attach(1, 1, 0, &pb.UnackedDelivery{Seq: 1}, &pb.UnackedDelivery{Seq: 2})
-		x.wantBacklogs(1, 1)
+		a.attach(attachment{sub: 1, gen: 1, credit: 0}, &pb.UnackedDelivery{Seq: 1}, &pb.UnackedDelivery{Seq: 2})
+		x.wantBacklogs(backlogs{in: 1, out: 1})
 	})
 }
 
@@ -224,7 +227,7 @@ func TestTransactionRejectsIntoDeadLetters(t *testing.T) {
 		id := x.prepare(p, 0)
 		x.restart()
 		x.finish(id, true)
-		x.wantBacklogs(1, 0)
+		x.wantBacklogs(backlogs{in: 1, out: 0})
 		if got, want := x.mover.show(t), "dead:m1(rejected in/1.1 of s1 x1)"; got != want {
 			t.Errorf("got %q, want %q", got, want)
 		}
@@ -239,7 +242,7 @@ func TestPreparedMessagesAreLocked(t *testing.T) {
 				id := x.prepare(part(x.held[:1], "o"), 0)
 				x.restart()
 				b := x.connect("b", 1)
-				b.attach(1, 2, 10)
+				b.attach(attachment{sub: 1, gen: 2, credit: 10})
 				x.sleep(2 * time.Second)
 				if got := b.deliveries(); len(got) > 0 {
 					t.Fatalf("messages %v were delivered past the lock", seqsOfDeliveries(got))
@@ -253,7 +256,7 @@ func TestPreparedMessagesAreLocked(t *testing.T) {
 				}
 				x.request(&pb.DropMessagesRequest{Sub: 1, Through: 2}, nil)
 				x.sleep(2 * time.Minute)
-				x.wantBacklogs(1, 0)
+				x.wantBacklogs(backlogs{in: 1, out: 0})
 
 				x.setLimits(1, model.Limits{})
 				x.finish(id, commit)
@@ -261,7 +264,7 @@ func TestPreparedMessagesAreLocked(t *testing.T) {
 				want := []uint64{1}
 				if commit {
 					want = nil
-					x.wantBacklogs(0, 1)
+					x.wantBacklogs(backlogs{in: 0, out: 1})
 				}
 				if got := seqsOfDeliveries(b.deliveries()); !slices.Equal(got, want) {
 					t.Errorf("got deliveries %v, want %v", got, want)
@@ -286,7 +289,7 @@ func TestPreparedPublishesKeepTheirPlace(t *testing.T) {
 		x.setLimits(2, model.Limits{MaxMessages: 1, Overflow: model.OverflowReject})
 		x.pressure.Store(&rpc.Pressure{Level: rpc.LevelFull, Reason: model.ReasonDisk})
 		x.finish(id, true)
-		x.wantBacklogs(3, 2)
+		x.wantBacklogs(backlogs{in: 3, out: 2})
 		if got := x.pending(late); len(got) != 2 {
 			t.Errorf("a subscription that is older than the commit has %v", got)
 		}
@@ -309,9 +312,9 @@ func TestAbandonedPartAsksItsDecider(t *testing.T) {
 					t.Fatal("the part was not finished")
 				}
 				if commit {
-					x.wantBacklogs(1, 1)
+					x.wantBacklogs(backlogs{in: 1, out: 1})
 				} else {
-					x.wantBacklogs(3, 0)
+					x.wantBacklogs(backlogs{in: 3, out: 0})
 				}
 			})
 		})
@@ -347,7 +350,7 @@ func TestDeciderKeepsItsAnswer(t *testing.T) {
 		if x.sleep(time.Hour); !committed(1) {
 			t.Fatal("the decision was forgotten before its participants had applied it")
 		}
-		x.wantBacklogs(3, 1)
+		x.wantBacklogs(backlogs{in: 3, out: 1})
 
 		x.shards.start(false)
 		x.sleep(time.Second)
@@ -373,7 +376,7 @@ func TestMalformedTransactionResetsTheSession(t *testing.T) {
 				if got := x.a.closeReason(); got != "malformed transaction" {
 					t.Errorf("the session ended with %q", got)
 				}
-				x.wantBacklogs(3, 0)
+				x.wantBacklogs(backlogs{in: 3, out: 0})
 			})
 		})
 	}
@@ -386,7 +389,7 @@ func TestTransactionLargerThanTheLimitIsRefusedForItsSize(t *testing.T) {
 		x.prepare(part(nil, "1", "2", "3", "4"), model.ReasonTransactionSize)
 		x.a.commit(part(nil, "1"), 0)
 		x.a.commit(part(nil, "2", "3", "4"), model.ReasonLimit)
-		x.wantBacklogs(3, 1)
+		x.wantBacklogs(backlogs{in: 3, out: 1})
 	})
 }
 
@@ -426,7 +429,7 @@ func TestG06RebindKeepsReservations(t *testing.T) {
 			} else {
 				x.a.commit(part(nil, "c", "d", "e"), 0)
 			}
-			x.wantBacklogs(3, 3)
+			x.wantBacklogs(backlogs{in: 3, out: 3})
 		})
 	}
 }

@@ -36,7 +36,7 @@ func (x *txnTest) wantUploads(want int) {
 // wantTail checks the tail of the only message of "out".
 func (x *txnTest) wantTail() {
 	x.t.Helper()
-	x.wantBacklogs(3, 1)
+	x.wantBacklogs(backlogs{in: 3, out: 1})
 	tail, _, err := x.machine.ReadTail(x.cursor(2).Feed, x.pending(2)[0], 0)
 	if err != nil || !bytes.Equal(tail, partAt(0, testTailSize)) {
 		x.t.Fatalf("got a tail of %d bytes and %v, want the uploaded one", len(tail), err)
@@ -59,13 +59,13 @@ func TestTransactionTakesOverItsUploads(t *testing.T) {
 		},
 		"aborted": func(_ *testing.T, x *txnTest) {
 			x.finish(x.prepare(x.largePart("out"), 0), false)
-			x.wantBacklogs(3, 0)
+			x.wantBacklogs(backlogs{in: 3, out: 0})
 		},
 		"upload is gone": func(_ *testing.T, x *txnTest) {
 			p := x.largePart("out", "out")
 			x.a.send(&pb.ActiveUploads{Uploads: []uint64{1}})
 			x.a.commit(p, model.ReasonTransactionTimeout)
-			x.wantBacklogs(3, 0)
+			x.wantBacklogs(backlogs{in: 3, out: 0})
 			x.a.send(&pb.ActiveUploads{})
 		},
 		"upload of another stream": func(_ *testing.T, x *txnTest) {
@@ -89,6 +89,6 @@ func TestG06LargeMessagesOfTransactionCountTogether(t *testing.T) {
 	out := model.Limits{MaxBytes: testTailSize * 3 / 2, Overflow: model.OverflowReject}
 	withTransactions(t, model.Limits{}, out, func(t *testing.T, x *txnTest) {
 		x.a.commit(x.largePart("out", "out"), model.ReasonTransactionSize)
-		x.wantBacklogs(3, 0)
+		x.wantBacklogs(backlogs{in: 3, out: 0})
 	})
 }
