@@ -16,8 +16,8 @@ func socketRetransmits(syscall.RawConn) bool { return false }
 // socketPeerClosed is not supported on this platform, so only the reader notices a closed socket.
 func socketPeerClosed(syscall.RawConn) bool { return false }
 
-// socketAnswers is not supported on this platform, so Config.BusyTimeout extends nothing.
-func socketAnswers(syscall.RawConn, time.Duration) bool { return false }
+// socketIsResponsive is not supported on this platform, so Config.BusyTimeout extends nothing.
+func socketIsResponsive(syscall.RawConn, time.Duration) bool { return false }
 
 // setSocketKeepalive does nothing on this platform.
 func setSocketKeepalive(syscall.RawConn, time.Duration) {}
