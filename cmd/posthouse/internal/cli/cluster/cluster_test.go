@@ -198,6 +198,9 @@ func TestG12NewDiskNeedsAQuorumOfTheOthers(t *testing.T) {
 		view.Nodes[1].Disk = diskOfB
 		return view
 	}
+	// Only the count of the other voters protects this cluster, because a member with a full disk is not a healthy voter.
+	fullAndAnotherDown := clusterOf(voter("a"), voter("b"), admin.Replica{Node: "c", Voter: true})
+	fullAndAnotherDown.Nodes[1].Disk = "full"
 	for name, tc := range map[string]struct {
 		view admin.Cluster
 		safe bool
@@ -210,6 +213,8 @@ func TestG12NewDiskNeedsAQuorumOfTheOthers(t *testing.T) {
 		"another is down":    {clusterOf(voter("a"), voter("b"), admin.Replica{Node: "c", Voter: true}), false},
 		"another is behind":  {clusterOf(voter("a"), voter("b"), behind), false},
 		"it is not a member": {clusterOf(voter("a")), false},
+
+		"its disk is full, and another is down": {fullAndAnotherDown, false},
 	} {
 		if err := checkNewDisk(tc.view, "b"); (err == nil) != tc.safe {
 			t.Errorf("%s: got %v, want safe: %t", name, err, tc.safe)
