@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/common/model"
+	"github.com/posthouse/posthouse/test/harness/testenv"
 	"github.com/posthouse/posthouse/waypoint/internal/leader/message"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -29,21 +30,22 @@ func (a *fakeClient) acceptAll() {
 			bySub[d.Sub] = append(bySub[d.Sub], d)
 		}
 		for sub, deliveries := range bySub {
-			a.accept(sub, 1, deliveries...)
+			a.accept(onLink{sub: sub, gen: 1}, deliveries...)
 		}
 	}
 }
 
 // Bob fills the budget with deliveries and then fails them all, which takes more memory without any scan.
 func TestG15FailuresBeyondTheBudgetStopNoSmallUser(t *testing.T) {
+	testenv.Slow(t)
 	budget := NewDispatchBudget(2 << 20)
 	withShard(t, func(c *Config) { c.DispatchBudget = budget }, func(t *testing.T, ts *testShard) {
 		bob, alice := ts.connect("r1", 1), ts.connect("r2", 1)
 		held := map[uint64][]rpc.Deliver{}
 		for _, name := range []string{"bob1", "bob2", "bob3"} {
 			sub := ts.subscribeAs("bob", name)
-			bob.publishN(name, 8000, 10)
-			bob.attachAll(sub, 8, 1000)
+			bob.publishN(name, bodySet{count: 8000, size: 10})
+			bob.attachAll(attachments{sub: sub, links: 8, credit: 1000})
 			ts.sleep(time.Second)
 			held[sub] = bob.deliveries()
 		}
@@ -52,7 +54,7 @@ func TestG15FailuresBeyondTheBudgetStopNoSmallUser(t *testing.T) {
 				bob.send(&pb.Credit{Sub: sub, Gen: gen, Limit: uint64(len(list))}) // withdraws the rest
 			}
 			for gen, list := range byLink(deliveries) {
-				bob.outcome(sub, gen, rpc.Modified, rpc.FlagFailed, list...)
+				bob.outcome(onLink{sub: sub, gen: gen}, rpc.Modified, rpc.FlagFailed, list...)
 			}
 		}
 		ts.sleep(10 * time.Second)
@@ -60,9 +62,9 @@ func TestG15FailuresBeyondTheBudgetStopNoSmallUser(t *testing.T) {
 			t.Fatalf("bob holds only %d of %d bytes, so the test shows nothing", u.Tracked+u.Entries, u.Limit)
 		}
 
-		alice.attachAll(ts.subscribeAs("alice", "alice"), 1, 100)
+		alice.attachAll(attachments{sub: ts.subscribeAs("alice", "alice"), links: 1, credit: 100})
 		alice.publish("alice", delayedBy(t, time.Hour))
-		alice.publishN("alice", 50, 10)
+		alice.publishN("alice", bodySet{count: 50, size: 10})
 		ts.sleep(time.Second)
 		if got := len(alice.deliveries()); got != 50 {
 			t.Errorf("alice got %d of 50 messages", got)
@@ -73,6 +75,7 @@ func TestG15FailuresBeyondTheBudgetStopNoSmallUser(t *testing.T) {
 // Each queue begins with a message that no consumer selects, followed by blue and red ones in turns. The red ones are
 // consumed, which makes the budget tight. A blue consumer that comes later must still drain its queue.
 func TestG14SheddingLeavesAQueueAbleToDrain(t *testing.T) {
+	testenv.Slow(t)
 	withShard(t, func(c *Config) { c.DispatchBudget = NewDispatchBudget(1 << 20) }, func(t *testing.T, ts *testShard) {
 		red, blue := ts.connect("red", 1), ts.connect("blue", 1)
 		consumeFor := func(seconds int) {
@@ -101,6 +104,7 @@ func TestG14SheddingLeavesAQueueAbleToDrain(t *testing.T) {
 
 // Two queues that wait for memory must not take each other's read buffers and fill them again without end.
 func TestQueuesThatWaitForMemoryDoNotRead(t *testing.T) {
+	testenv.Slow(t)
 	var reads atomic.Int64
 	configure := func(c *Config) {
 		c.DispatchBudget = NewDispatchBudget(20_000)
@@ -125,7 +129,7 @@ func TestQueuesThatWaitForMemoryDoNotRead(t *testing.T) {
 		ts.restart() // empties the cache
 		worker = ts.reconnect(worker)
 		for _, sub := range subs {
-			worker.attach(sub, 1, 0)
+			worker.attach(attachment{sub: sub, gen: 1, credit: 0})
 		}
 		worker.send(&pb.ReattachDone{})
 		for _, sub := range subs {
@@ -145,15 +149,16 @@ func TestQueuesThatWaitForMemoryDoNotRead(t *testing.T) {
 }
 
 func TestG07AnnotationsCountTowardReadBytes(t *testing.T) {
+	testenv.Slow(t)
 	withShard(t, func(c *Config) { c.ReadBytes = 6 << 20 }, func(t *testing.T, ts *testShard) {
 		worker := ts.connect("r1", 1)
 		var credit []rpc.Message
 		for i := range 4 {
 			name := fmt.Sprint("q", i)
 			sub := ts.subscribeShared(name, model.Limits{})
-			worker.publishN(name, 1000, 10)
-			worker.attachAll(sub, 1, 1000)
-			worker.modify(sub, 1, 0, annotationMap{"a": strings.Repeat("x", 4000)}, worker.deliveries()...)
+			worker.publishN(name, bodySet{count: 1000, size: 10})
+			worker.attachAll(attachments{sub: sub, links: 1, credit: 1000})
+			worker.modify(onLink{sub: sub, gen: 1}, 0, annotationMap{"a": strings.Repeat("x", 4000)}, worker.deliveries()...)
 			credit = append(credit, &pb.Credit{Sub: sub, Gen: 1, Limit: 1001})
 		}
 		ts.sleep(time.Second)

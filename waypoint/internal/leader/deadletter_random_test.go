@@ -20,6 +20,7 @@ import (
 // Random rejections, failures, expiry and requeues, with changing limits and leaders and a failing destination. A dead
 // message is never delivered again and becomes exactly one dead letter.
 func TestDeadMessageBecomesOneDeadLetterInRandomRuns(t *testing.T) {
+	testenv.Slow(t)
 	for seed := range testenv.Seeds(*seeds) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) { runRandomDeadLetters(t, ts, o, seed) })
@@ -83,7 +84,7 @@ func runRandomDeadLetters(t *testing.T, ts *testShard, o *fakeMover, seed uint64
 		}
 		s.gen++
 		s.holds = map[uint64]rpc.Deliver{}
-		c.attach(s.id, s.gen, credit)
+		c.attach(attachment{sub: s.id, gen: s.gen, credit: credit})
 	}
 	var requeues []<-chan string
 	for range 400 {
@@ -115,7 +116,7 @@ func runRandomDeadLetters(t *testing.T, ts *testShard, o *fakeMover, seed uint64
 				}
 				state := rpc.OutcomeState(1 + rnd.IntN(4))
 				delete(s.holds, seq)
-				c.outcome(s.id, s.gen, state, uint8(rnd.IntN(4)), d)
+				c.outcome(onLink{sub: s.id, gen: s.gen}, state, uint8(rnd.IntN(4)), d)
 				if state == rpc.Rejected {
 					s.dead[seq] = true
 				}
@@ -135,7 +136,7 @@ func runRandomDeadLetters(t *testing.T, ts *testShard, o *fakeMover, seed uint64
 					for _, d := range s.holds {
 						list = append(list, d)
 					}
-					c.attach(s.id, s.gen, uint64(rnd.IntN(60)), unackedOf(list...)...)
+					c.attach(attachment{sub: s.id, gen: s.gen, credit: uint64(rnd.IntN(60))}, unackedOf(list...)...)
 				}
 			}
 			c.send(&pb.ReattachDone{})
@@ -168,7 +169,7 @@ func runRandomDeadLetters(t *testing.T, ts *testShard, o *fakeMover, seed uint64
 		for _, s := range subs {
 			for seq, d := range s.holds {
 				delete(s.holds, seq)
-				c.accept(s.id, s.gen, d)
+				c.accept(onLink{sub: s.id, gen: s.gen}, d)
 			}
 		}
 	}
