@@ -15,6 +15,16 @@
 //
 // The obvious design adds an effective jump to elapsed time itself. That would also age everything that was stored while the jump
 // was pending: in the example, every new message with a one-hour TTL would expire.
+//
+// # Terms
+//
+//   - quorum's wall clock: the time that a majority of the group's voters agree on, normally the median of their clocks.
+//   - drift: a difference of up to [Tolerance] between that clock and the time that the [Timeline] predicts. The leader corrects
+//     drift without recording it.
+//   - jump: a larger difference, caused by downtime or by a step of the clocks ([Jump]). A jump is pending until it is confirmed,
+//     and effective afterwards.
+//   - observed: the jump happened while a leader was watching the clocks, and so is not downtime ([Jump.Observed]).
+//   - reversal: a temporary record that pending jumps were canceled, in case the cancellation is the error ([Reversal]).
 package clustertime
 
 import (

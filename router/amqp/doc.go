@@ -6,6 +6,28 @@
 // frame is allowed at this point, belongs to package endpoint. There is no global state, so functions are safe for concurrent use
 // on distinct values.
 //
+// # Terms
+//
+// The first eight terms come from the specification, and the others are this package's own.
+//
+//   - format code: the byte that gives a value's type and encoding (1.2). The constants begin with "fc".
+//   - descriptor: a number or symbol in front of a value that says what the value means. Together they are a "described" value.
+//   - constructor: a format code with any descriptors. All items of an array share one constructor.
+//   - compound, composite: a compound is a list, a map or, in this package, an array. A composite is a described list whose items
+//     are named fields, such as [Header].
+//   - performative: the composite at the start of a frame's body, such as [Attach] or [Transfer].
+//   - terminus: the [Source] or [Target] of a link.
+//   - section: one of the described values that make up a message, such as the header or the properties ([Section]).
+//   - bare message: the properties, application properties and body, which must not change in transit (3.2).
+//   - payload: an encoded message, or the part of it that one transfer frame carries.
+//   - scan, check: [Sections.Scan] locates the sections and verifies only their types and order. [CheckMessage] also verifies the
+//     structure of every value.
+//   - head, tail: for an [Edit], the head is the header, delivery annotations and message annotations, and the tail is the rest
+//     ([Sections.Tail]). For [Sections.ScanHead], the head is longer: it has all sections before the body.
+//   - reserved annotation: an annotation whose key begins with [ReservedPrefix]. Only the server may add such an annotation.
+//   - footprint: an estimate of the memory that a decoded value uses, which can be many times the encoded size.
+//   - zero-width element: an array item that is encoded in zero bytes, because the constructor implies the value, such as null.
+//
 // # Decoding
 //
 // Decoders accept every encoding of every type and are safe for untrusted input. They do not panic, do not allocate based on a

@@ -10,6 +10,60 @@
 // [Handler], which accepts or refuses links, grants credit and settles deliveries. A server creates a [Conn] with [Accept], a
 // client with [Client]; both then call [Conn.Run].
 //
+// # Terms
+//
+// Five words differ from the glossary. A "window" is a session window, counted in transfer frames (2.5.6). To "grant" is to give
+// credit or window. To "drain" a link is to use or return its credit (2.6.7). An [Outcome] reports any state change of an
+// outgoing delivery, including its loss. A delivery is "dropped" if it is discarded for lack of memory, or because its link ends.
+//
+//   - reader, writer: the two goroutines of a connection. A paused reader does not read the socket, so all sessions wait.
+//   - event: a Handler call that is queued under Conn.mu, and that the reader makes after unlocking.
+//   - dirty, ready: a dirty session or link has control frames for the writer, and a ready [Sender] has a transfer.
+//   - pending link: a link whose attach from the peer still awaits Accept or Refuse. A pending frame is not written yet.
+//   - record: the state of one queued or unsettled delivery (inDelivery, outDelivery). Records are reused, so a [DeliveryRef] or
+//     [SendRef] becomes "stale", and has no effect, once the delivery has ended.
+//   - prefix, tail: the two parts of an [Outgoing] payload. The prefix typically holds sections that were rewritten for one
+//     receiver, and the tail is the remainder, which receivers can share.
+//   - chunk: a reference-counted read buffer. A large payload refers to its chunk instead of being copied.
+//   - Budget: the limit on message memory that connections share. Each user has a [Budget] that draws on the same memory. To
+//     "charge" bytes is to count them as used until they are released.
+//   - account: a user's account.Account, which is separate from the Budget. The account is charged for connections, sessions,
+//     links and their buffers, and a "holding" records the charges of one such object.
+//   - pressure: half of the Budget's limit is in use, so the user should take only memory that will soon be released. A user who
+//     holds little is exempt until memory is nearly used up ([Budget.UnderPressure]).
+//   - exhausted: usage has reached the limit, or nine tenths of the limit for a user who holds more than half
+//     ([Budget.Exhausted]). Readers pause shortly before that, in the three "steps" of budget_wait.go.
+//   - unfinished message, partial: a message of which only some frames have arrived. To "evict" the message is to detach its link
+//     in order to free the memory.
+//   - turn: the right of one connection per user to finish a message while the other unfinished messages wait for memory.
+//   - backlogged, held back: the application has marked a link because its messages are queuing up, so the reader pauses earlier
+//     for that link. Held-back messages wait for a consumer ([Receiver.SetBacklogged], [Receiver.HoldBack]).
+//   - internal connection: a trusted connection between nodes, which never pauses for memory (Config.Internal).
+//   - trunk: a connection that carries the messages of many clients, which are throttled elsewhere (Config.Trunk).
+//   - Stream: a large incoming message that can be forwarded while it is still arriving. A [Stream] buffers its bytes in
+//     "segments". Its "head" or "first part" is the bytes that Handler.Delivered gets.
+//   - read ahead, announced, joined: a Stream is first buffered without the Handler's knowledge (Config.StreamReadAhead), and
+//     then announced with Handler.Delivered. After [Receiver.JoinStreams], a message that ends during the read-ahead is joined
+//     instead, which means that the Handler gets the message in one piece.
+//   - Tap, lag: a [Tap] is one read position in a Stream, and its lag is the bytes that have arrived and that it has not read.
+//   - backpressure, overrun: while a Tap lags beyond its limit, the window of the incoming session is not renewed. If the lag
+//     still grows by a further margin, the Tap is overrun, and the reader may pause.
+//   - Feed: an outgoing message whose tail is read from a [FeedSource] during the delivery. It is unrelated to a shard's feeds.
+//   - loan, borrowed window: the window that a busy session gets beyond Config.WindowBytes while the Budget has spare memory
+//     (windowLoan). [Budget.Borrow] and [NewBorrowedMessage] are unrelated to loans.
+//   - unproductive frame: a frame that moves no message, such as a heartbeat. A peer that sends too many is throttled, and
+//     eventually disconnected (floodLimiter).
+//
+// # Life cycle of a link
+//
+//  1. The peer's attach causes Handler.Attached, and the link is pending until the application calls Accept or Refuse.
+//     Alternatively, the application starts the link with [Session.NewSender] or [Session.NewReceiver].
+//  2. A [Receiver] grants credit, gets Handler.Delivered and settles. A Sender gets Handler.Credit, sends and gets
+//     Handler.Outcome.
+//  3. Either side detaches, or the session or connection ends. The Handler gets the final Outcomes, and then Handler.Detached.
+//  4. The engine frees the link's handle and charges once both sides have detached, or the session is gone. [Receiver.Pin] keeps
+//     the charges for longer.
+//
 // # Concurrency
 //
 // Each connection has one mutex and two goroutines. Sessions and links have neither. The state of a [Conn] is divided into parts,

@@ -1,20 +1,3 @@
-// Package admin is the Go client of the Posthouse admin API, and defines the API's requests and responses.
-//
-// Every node serves the API at admin.listen (127.0.0.1:8672 by default), and any member of the cluster answers for the whole
-// cluster. [Client] has one method per operation:
-//
-//	c := &admin.Client{URL: "http://127.0.0.1:8672", Token: token, Timeout: 10 * time.Second}
-//	sub, err := c.Subscription(ctx, admin.SubscriptionRef{Name: "billing"})
-//	if errors.Is(err, admin.ErrNotFound) {
-//		// The subscription does not exist.
-//	}
-//
-// When the node refuses a request, the method returns an [*Error]. Network errors, and error responses from a proxy, have other
-// types.
-//
-// The struct tags are the source of the OpenAPI document that a node serves at /v1/openapi.json. A field tagged path or query is
-// a URL parameter, a field with a JSON name belongs to the body, and the tag doc describes the field. Durations are strings as in
-// the configuration ("30s", "7d"), and sizes are in bytes.
 package admin
 
 import (

@@ -20,10 +20,21 @@
 //
 // # Terms
 //
-// A stored message is kept on disk for a queue or a durable subscription. A direct message is forwarded to the connected
-// subscribers without being stored. An outcome is the receiver's answer to a message, like a publisher confirm or a consumer's
-// ack in RabbitMQ. To settle a delivery is to give it an outcome. The policy is the cluster-wide set of rules that operators
-// maintain.
+//   - stored message: a message that is kept on disk for a queue or a durable subscription.
+//   - direct message: a message that is forwarded to the connected subscribers without being stored.
+//   - outcome: the receiver's answer to a message, like a publisher confirm or a consumer's ack in RabbitMQ. To settle a delivery
+//     is to give it an outcome.
+//   - policy: the cluster-wide set of rules that operators maintain.
+//   - draining node: a node that is about to disconnect its clients, and first waits for their acknowledgements. This is
+//     unrelated to draining a link's credit, which [Consumer.Close] does to stop the flow of messages.
+//   - healthy node: a node that has a quorum and is not draining. The client watches its node's health through a link to the
+//     special address $quorum, which stays attached only while the node is healthy.
+//   - anonymous link: a sending link without an address, on which each message names its own address. [Client.Publish] uses one.
+//   - outbox: the messages that a [Publisher] keeps for resending until they have an outcome or fail.
+//   - window: the limit on the messages in an outbox ([PublisherOptions.Window]). A consumer's limit is [Limits.MaxInFlight], and
+//     the deduplication window ([DedupWindow]) is how long the cluster remembers message IDs.
+//   - replay: a consumer that reads an address's retained messages from [Subscription.Start], without a durable subscription. The
+//     client remembers the replay's position, and resumes there after a failover.
 //
 // # Failover
 //

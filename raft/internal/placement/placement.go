@@ -1,5 +1,13 @@
 // Package placement decides which nodes store each Raft group, and which node leads the group. The functions are pure: the same
 // arguments give the same result, and no argument is modified.
+//
+// # Terms
+//
+//   - layout: the nodes that store each group ([Layout]).
+//   - move: one replica's change of node ([Move]). Unlike in the glossary, a move may also only add or only remove a replica.
+//   - failure domain: a node's zone, or the node alone if it has no zone.
+//   - network: the graph of a minimum-cost flow problem (flow.go), not the glossary's network of nodes. One unit of flow stands
+//     for one replica or one leader.
 package placement
 
 import (

@@ -14,6 +14,16 @@
 //
 // A [Ledger] counts what users hold at one node. Code that owns replicated state needs no Ledger: it derives the counts from that
 // state, and checks a Claim directly.
+//
+// # Terms
+//
+//   - cap, bound: as above. In the glossary, a cap is the highest value of a limit, and a bound need not cover all users.
+//   - claim: a user's request for more of a resource, with the numbers that decide the request ([Claim]).
+//   - share: the amount that rules 2 and 3 allow one user. [OverShare] is the verdict when rule 3 refuses a claim.
+//   - ledger, account: a Ledger has one [Account] for each user, which counts what the user "holds" of each [Kind] of resource.
+//   - take, charge, release: [Account.Take] adds to what a user holds if the claim is granted, [Account.Charge] adds without a
+//     check, and [Account.Release] subtracts.
+//   - debt: the time until a [Rate] has earned all the tokens that callers have reserved.
 package account
 
 import (

@@ -1,12 +1,3 @@
-// Package store defines the contract between a router and the storage behind queues and durable subscriptions. The router handles
-// links and messages, but stores nothing. A Store stores messages, but knows nothing about links.
-//
-// For each incoming message the router calls Store.Admit, and then Store.Publish if the admission is Durable. For each link on a
-// queue or durable subscription the router calls Store.Subscribe, and then exchanges deliveries and outcomes through a Consumer
-// and a Subscription.
-//
-// There are three implementations of Store. Package storeclient uses a replicated cluster, an edge router uses links to its
-// interior router, and NoStore serves a router that has neither.
 package store
 
 import (

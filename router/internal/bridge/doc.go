@@ -19,4 +19,29 @@
 // publisher (outcome.go). trace.go detects loops.
 //
 // If the broker is another Posthouse cluster, a forwarding rule gives stronger guarantees; see DESIGN.md.
+//
+// # Terms
+//
+//   - mode: a rule's setting out, in or waypoint (model.BrokerMode). The mode waypoint uses both directions, to pass an address's
+//     messages through the broker. The mode has nothing to do with the waypoint that stores messages.
+//   - foreign source: a source that is a broker of an unknown kind, and not a Posthouse cluster (relay.hasForeignSource).
+//   - window: the relay's bound on the source's credit plus the unsettled messages. The window is at most the rule's prefetch.
+//   - refusal: any outcome of the target other than accepted. After a refusal the relay may pause, with exponential backoff.
+//   - parked message: a message that the target can never accept. The relay leaves it unsettled until the connection closes.
+//   - trace: a message annotation that lists the bridges that a message has crossed (annotationTrace).
+//   - echo: a message that returns to a side that has already had it. The bridge does not forward an echo.
+//
+// Only for forwarding rules:
+//
+//   - formation: the ID that a cluster gets when it forms (wire.PropFormation). A hub tells its sites apart by this ID.
+//   - stamp: the metadata that the source attaches to each message, so that the target stores the message once and in order
+//     (model.Stamp). The stamp includes the message's number in the source's subscription.
+//   - generation: a counter in the stamp that increases with each seek and recovery. Numbers are comparable only within one
+//     generation.
+//   - floor: the number up to which all messages have left the source's backlog. The target refuses those numbers as stale.
+//   - diverged: the source reuses numbers that the target has already seen. The next relay then uses an alias, which is a
+//     random suffix of the source's name, so that the target treats the source as new.
+//   - notice: a stamp without a message, which reports the source's drops to the target (notifier).
+//   - chain: the messages of one address that the target has not accepted yet. Each stamp names its predecessor in the chain.
+//   - rewind: the release of all unaccepted messages after a refusal, so that the source resends them in order (order.go).
 package bridge

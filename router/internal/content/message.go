@@ -11,6 +11,16 @@
 //
 // A message in a format other than wire.FormatAMQP cannot be edited. Such a message counts entirely as body, and is wrapped in a
 // standard message for the store (see wire.AppendWrapper).
+//
+// # Terms
+//
+//   - tail: the bytes after the head, which are sent unchanged. Only [Message.SplitForStore] divides a message elsewhere: its
+//     head includes every section before the body.
+//   - scan: to validate the sections before the body and record where they are, in an amqp.Sections ([Message.Scan]).
+//   - reserved annotation: an annotation whose key begins with amqp.ReservedPrefix. A client may not set such an annotation.
+//   - label: the prefix of a message between routers, which tells the next router what to do with the message (wire.Label).
+//   - bundle: several small, presettled messages in one buffer (see package wire).
+//   - charge: to count bytes against the memory budget of the message's buffer ([Message.Charge]).
 package content
 
 import (

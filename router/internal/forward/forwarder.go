@@ -2,6 +2,16 @@
 // that need the message, and returns one outcome to the sender.
 //
 // The subpackages do the work, and this package connects them. DESIGN.md says which subpackage owns a message at each step.
+//
+// # Terms
+//
+// Package delivery defines the terms that all subpackages share, such as part, taken, paced, bundle and stream.
+//
+//   - copy: a direct message as it is buffered for, or sent to, one client or router.
+//   - label: the prefix of a copy between routers, which gives the address and the routers that get the copy (wire.Label).
+//   - lane: one of the AMQP links on which a router sends copies to another router. [Inbound] is the receiving end.
+//   - trusted: a router is trusted if no grant limits it. Each copy from any other router is checked against that router's grant.
+//   - tick: one call of [Forwarder.Tick], which applies the timeouts every [TickInterval].
 package forward
 
 import (

@@ -22,6 +22,16 @@
 // A [Conn] owns one connection's links and claims on exclusive queues. The router's [Service] executes the requests of all
 // connections, using a store.QueueAdmin.
 //
+// # Terms
+//
+//   - pair: a request link and a reply link with the same name ([Pair]).
+//   - declare: RabbitMQ's word for creating a queue or an exchange, or checking the one that exists, with a PUT.
+//   - exclusive queue: a queue that only the declaring connection may consume from. The glossary's exclusive subscription is a
+//     different thing.
+//   - claim: a connection's ownership of an exclusive queue ([Claim]). The queue is deleted when the claim ends, at the latest
+//     when the connection ends.
+//   - slot: the right to execute one request. A router has maxRunning slots, of which one user may hold a quarter.
+//
 // # Bounds
 //
 // A pair of links has credit for one request, and the credit is renewed when the reply is sent. Requests therefore take effect in

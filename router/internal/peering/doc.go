@@ -11,4 +11,35 @@
 //   - routing.go: runs the link-state protocol of package mesh.
 //   - tunnels.go: connections through other routers, with package tunnel.
 //   - handover.go: replaces a tunneled connection with a direct connection, without reordering messages.
+//
+// # Terms
+//
+//   - peer: any other interior router that this router knows. The exported [Peer] is narrower: the name and address of a member.
+//   - discovered router: a peer that is not listed as a member. Such a peer is forgotten after it has left the network.
+//   - trusted router: a router that needs no grant (auth.Guard.Trusts).
+//   - outbound, inbound: a connection that this router has dialed, and a connection that the peer has dialed.
+//   - direct connection: a connection that passes through no other router, even if it uses a tunnel to the peer. The word
+//     "direct" here is unrelated to direct messages.
+//   - neighbor: a peer to which the outbound connection is direct. Only neighbors exchange routing messages.
+//   - cost: the routing cost of a direct connection, at least 1. A cost of 0 marks a connection through other routers.
+//   - control link: the link that carries a router's state (control). The first message is full, and later messages hold changes.
+//   - source: the newest inbound connection that has sent the peer's full state (peer.source). This is not an AMQP source.
+//   - interest: the addresses that a router consumes or serves, which package mesh floods through the network.
+//   - address table: package forward's record of the receivers of each address, and of the paths to other routers.
+//   - copy: the instance of a direct message that is sent to another router.
+//   - lane: one AMQP link of a neighbor.Link, with the copies that wait for that link. Each priority has a lane, and large copies
+//     use separate bulk lanes.
+//   - packet: a message between the waypoints of two nodes, which routers carry without interpreting it.
+//   - advertise: to announce that this router serves an address, in a Raft term ([Peers.Advertise]). The highest term wins.
+//   - claim: a router's timestamped announcement that one of its connections, the holder, has a client ID ([ClientIDs]).
+//   - start time: the value that tells apart two processes with the same router name (wire.PropStart).
+//   - handover: the replacement of an outbound connection through other routers with a direct connection.
+//
+// # Life of an outbound connection
+//
+//  1. The peer's dial loop connects to the peer's address, or else through tunnels.
+//  2. The other router identifies itself, and this router attaches the links.
+//  3. When the links are attached, the connection is activated: it sends the full state, and then changes and messages.
+//  4. After a handover, the waiting messages move to the new connection. If the connection is lost instead, the waiting messages
+//     are released, and the dial loop retries with backoff.
 package peering

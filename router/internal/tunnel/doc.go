@@ -8,4 +8,15 @@
 // other streams. A transit router buffers at most Config.Memory in total. When a tunnel breaks, all its streams break.
 //
 // The package does no routing. Config.Next provides each next hop.
+//
+// # Terms
+//
+//   - neighbor: a router that this router connects to without passing through another router.
+//   - stream: one two-way byte stream in a tunnel. A yamux session is the set of a tunnel's streams, and is not an AMQP session.
+//   - transit router: a router that relays bytes between a stream in one tunnel and a stream in the next tunnel.
+//   - greeting: the first message from each end of a tunnel, which identifies the router. The dialer sends [Preface] before it.
+//   - request, reply: the first message on a stream, which names the destination, and the answer. A successful reply means that
+//     the destination has accepted the stream.
+//   - window: the bytes that a stream may still send before the other end must read. This is not the glossary's max-in-flight.
+//   - reset: to abort a stream and discard its unread bytes. The tunnel stays open.
 package tunnel

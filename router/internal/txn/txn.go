@@ -1,8 +1,3 @@
-// Package txn implements the transactional resource of AMQP 1.0, part 4. It serves coordinator links, and holds the work of a
-// local transaction until the client discharges (commits or rolls back) the transaction. A transaction's work is the messages
-// that the client posts, and the outcomes that the client gives to deliveries.
-//
-// Section numbers refer to the specification. DESIGN.md explains the design decisions.
 package txn
 
 import (

@@ -1,5 +1,11 @@
 // Package disk defines the file system handle that storage and storagetest share, without exposing Pebble's types to
 // other packages.
+//
+// # Terms
+//
+//   - class: the purpose of a file in the data directory ([Class]). Package storage defines the terms for the files themselves.
+//   - crash point: a named step in package storage at which a test can simulate a crash.
+//   - overlay: a file system that reads an existing directory, but keeps all changes in memory, for a dry run ([Overlay]).
 package disk
 
 import "github.com/cockroachdb/pebble/v2/vfs"

@@ -1,5 +1,11 @@
 // Package faultfs is a file system with fault injection. It can fail, delay or block operations by file class and kind,
 // and can limit the free space.
+//
+// # Terms
+//
+//   - class: the purpose of a file in the data directory, such as a log segment or a database table (disk.Class).
+//   - fault: a rule that fails, delays or blocks the matching operations ([Fault]). Each affected operation counts as a hit.
+//   - crash point: a named step in package storage at which a test can kill the process; see [Controller].
 package faultfs
 
 import (

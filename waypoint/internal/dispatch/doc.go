@@ -4,6 +4,51 @@
 // shard's leader, reports each event (a consumer has joined, an outcome has arrived, time has passed), and then calls
 // [Cursor.Step] until the cursor has to wait. Each call returns an [Action], such as "send this message".
 //
+// # Terms
+//
+// The backlog:
+//
+//   - seq: a message's sequence number in the shard.
+//   - cursor ([Cursor]): here, the leader's in-memory dispatch state of a subscription. The replicated position is shard.Cursor.
+//   - step ([Cursor.Step]): a bounded amount of the cursor's work, which results in one [Action].
+//   - settled: a message is settled once it is acknowledged or dropped, whereas a delivery is settled once it has an outcome.
+//     Every message up to the floor is settled.
+//   - scan: the cursor's pass through the backlog, in order of seq. A lane is an additional scan for one priority, which runs
+//     ahead so that urgent messages can overtake.
+//   - entry ([Entry]): the cursor's state for one unsettled message. An entry is either [Waiting] or out, which means that a
+//     consumer holds the message, a transaction may settle it ([Locked]), or it is about to be dropped or moved ([Withheld]).
+//   - file: to add a waiting entry to one of the lists of the index. A search is a consumer's pass through these lists.
+//   - high-water mark, or mark (Conditions.Mark): the committed seq up to which messages may be sent. The mark tells a new leader
+//     which messages to flag as redelivered.
+//   - history ([History]): what happened to a message before the cursor had an entry for it. This is not the glossary's history
+//     for replay.
+//   - reconciled ([Cursor.Reconciled]): all routers have told this leader which deliveries they hold. Until then, a provisional
+//     scan sends only ungrouped messages that no earlier leader can have sent.
+//
+// Consumers and message groups:
+//
+//   - consumer ([Consumer]): one receiving link, from [Cursor.Join] to [Cursor.Leave]. A consumer is active unless it is a
+//     standby.
+//   - demoted ([Cursor.Demote]): the consumer has exceeded the ack-timeout and may be hung. For a while, the other consumers are
+//     preferred, both as active consumers and for grouped messages.
+//   - stalled: the consumer's router has no memory for another delivery. [Backlog.HasWindow] reports on that memory, not on the
+//     glossary's window.
+//   - drain: AMQP's request to use up a link's credit now (AMQP 2.6.7). It is unrelated to the glossary's drained member.
+//   - group: a message group, not a Raft group. In an ordered cursor, all messages form one group.
+//   - bucket ([Buckets]): the groups whose hashes map to the same number. The bucket's owner is the consumer that has precedence
+//     for these groups, not a user.
+//   - refuse: a consumer refuses a message by answering undeliverable-here, and does not get that message again. A message that
+//     is too large for the link counts as refused.
+//   - parked: a grouped message that no active consumer wants is taken out of its group, so that the group can continue.
+//
+// Failures:
+//
+//   - attempt, failure: every unsuccessful delivery is an attempt (Entry.Attempts). A counted failure is an attempt that counts
+//     toward max-deliveries (Entry.Failures).
+//   - strike (Entry.strikes): a counted failure, or the third or a later consecutive return of a message without such a failure.
+//     From the second strike on, a grouped message is a blocker, which holds up its group for a bounded time while in flight.
+//   - isolation: a period in which a consumer gets suspects one at a time, so that a crash identifies the poison message.
+//
 // # The guarantee
 //
 // A consumer that has credit and room in its window gets any message that it is eligible for (G14). A consumer is eligible if

@@ -5,6 +5,33 @@
 // leader to resolve the subscription, sends a request to the leader of the subscription's shard, and converts the response to the
 // types of package admin. Both calls are retried across leader changes until the context is done.
 //
+// # Terms
+//
+//   - store: meta and the shards together.
+//   - backlog: besides the glossary's sense, a subscription or a queue as an object, where the difference does not matter.
+//   - history: a hidden subscription that retains messages for replay. [Admin.BacklogHistory] is unrelated, and returns a
+//     backlog's recent sizes.
+//   - operator's limits: the limits that an operator has set on one backlog. They override the limits that a client requests,
+//     and the policy's defaults and caps then determine the limits in force.
+//   - user's caps: the policy's maximums for everything that one user holds, such as the sum of max-bytes. A request that uses
+//     more of a cap is said to claim it. The claim on an exclusive queue instead names the connection that owns the queue.
+//   - deleted: a deleted subscription keeps its backlog, and can be restored until meta purges the subscription. [Admin.Purge]
+//     is different: it drops messages from a backlog, and keeps the subscription.
+//   - declared queue: a queue at an address to which the policy gives the type queue. A client also "declares" a queue, as in
+//     RabbitMQ, when it asks for the queue to exist with certain limits.
+//   - refusal: a leader's error response to a request. In a diagnosis, a refusal is the record of a refused publish.
+//   - visible ([OwnerView]): a user's own subscriptions, and the queues that the user may receive from. The user needs no role
+//     to read these.
+//   - access, or auth state: the users, roles, issuers, router grants and brokers, which meta stores as one versioned document.
+//   - prepared policy: a policy on which model.Policy.Prepare has been called, so that an address's rule can be looked up.
+//   - bridge: the running side of a broker rule, which moves the messages.
+//   - feed: a backlog feeds a broker rule if the rule sends the backlog's messages to the broker, and a rule fills the backlogs
+//     that store what the rule brings in. The word is unrelated to shard.Feed.
+//   - draft (meta.Draft): a local simulation of meta's checks, on which requests are tried without changing the cluster.
+//   - plan: the work that [Admin.Apply] derives from a manifest. A step of the plan is one request to the cluster. The steps are
+//     grouped into stages, which run one after another (apply.go).
+//   - prune: to delete the objects that a manifest does not list.
+//
 // # Invariants
 //
 //   - An operation changes the store only through a request to a leader, and never writes to this node's replicas.

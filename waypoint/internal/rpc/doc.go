@@ -5,6 +5,31 @@
 // over a Network, which the router implements on router connections and package rpctest implements in memory. Each group has a
 // separate link between two nodes, so a busy or blocked shard delays neither other shards nor lease renewals.
 //
+// # Terms
+//
+//   - hub: a node's endpoint in this transport (Hub). It is unrelated to the glossary's hub, which is a cluster.
+//   - client: a node's store client (Client), not an AMQP client. The exception is PublishItem.Client, which names the publisher.
+//   - message, packet: a Message is one unit of this protocol, such as Hello or Deliver, and may carry AMQP messages as payloads.
+//     A packet is a batch of messages. A framed message is encoded by hand instead of by protobuf, and is not an AMQP frame.
+//   - link: in the transport, the path of one group's packets between two nodes. In a message, a subscriber's AMQP link.
+//   - session: an ordered exchange of messages between a client and a leader (Session), not an AMQP session. A session is dialed
+//     at the client's end, and served at the leader's end. To reset a session is to end the session and tell the peer.
+//   - owner: the Client or Server that gets the callbacks of a session, not the owner of a subscription.
+//   - sweep: one round of the hub's goroutine, which checks timeouts, reports ended sessions to their owners, and dials.
+//   - advertised leader: the node that has announced on the Network, with the highest Raft term, that it leads a group.
+//   - hint: the leader that a NotLeader response names, which may be newer than the advertised leader.
+//   - publish stream: the numbered sequence of one router's publishes to one shard. A stream continues across sessions.
+//   - head, tail: the start of a large AMQP message, which has everything that the waypoint inspects, and the remaining bytes. An
+//     upload sends the tail to the shard before the head is published; see messages.go.
+//   - part: a piece of an uploaded tail (UploadPart), or one shard's share of a transaction (pb.TransactionPart).
+//   - moved message: a dead letter or a requeued message, which a shard's leader publishes (IsMoved). This is not the glossary's
+//     move of a replica.
+//   - pressure: a shard's shortage of disk space or memory (Pressure). Depending on the Level, publishers are warned, throttled
+//     or refused.
+//   - stall: a reason, for operators, why a subscription's messages are not being delivered (pb.Stall).
+//   - placed shard: a shard that is stored on only some of the members.
+//   - stopped shard: a placed shard that has had no leader for stopTimeout while another group had a leader (ShardWatch).
+//
 // # Sessions
 //
 // A client opens a session to the leader of a group with Hello, and the leader responds with Welcome or NotLeader. Messages are

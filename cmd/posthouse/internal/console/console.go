@@ -1,15 +1,3 @@
-// Package console serves the web console under admin.PathConsole.
-//
-// The console is a client of the admin API. It calls the API in process as the logged-in user, so roles, validation and the audit
-// log apply just as for any other client. The console's only state is the login sessions.
-//
-// Each page is a template that the server renders from the result of a load function. A form posts to the URL of the page that
-// contains the form, and names an action (action.go). The pages work without JavaScript. With JavaScript, static/console.js
-// reloads a live page every few seconds and patches the differences into the document.
-//
-// Names, addresses and messages are untrusted, because clients choose them. html/template escapes these strings, and no code here
-// converts a string to template.HTML. The content security policy is a second barrier, which allows no inline script or style, no
-// other origin, and no assignment of strings as HTML.
 package console
 
 import (

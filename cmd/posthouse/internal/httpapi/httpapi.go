@@ -1,11 +1,3 @@
-// Package httpapi serves the admin listener: the admin API, the OpenAPI document, profiles, the web console, and AMQP over
-// WebSocket. The package also serves the listener for metrics and health checks.
-//
-// routes.go maps each path to a required role and to a method of waypoint.Admin or inspect.Service. The library huma derives
-// parameter parsing and the OpenAPI document from the types in package admin.
-//
-// To add an operation, declare the request type and the client method in package admin, implement the operation, add a route, and
-// run make docs.
 package httpapi
 
 import (

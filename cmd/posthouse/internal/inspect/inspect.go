@@ -1,8 +1,3 @@
-// Package inspect implements the admin operations that concern routers: node status, the members, the network's topology and
-// traffic, and client connections. The operations on stored state are in waypoint.Admin.
-//
-// Any node serves any operation. The serving node uses call to query the nodes that have the data, including itself, and combines
-// the responses. The queries travel as JSON through waypoint.Waypoint.CallNode.
 package inspect
 
 import (

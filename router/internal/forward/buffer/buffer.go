@@ -7,6 +7,21 @@
 // room for only 20 more copies, the next Sweep drops the last 10.
 //
 // A Buffer has no lock and no goroutine. The owner decides which copies are paced, and when copies are sent.
+//
+// # Terms
+//
+// Package delivery defines copy, reference, active, bundle and flush marker.
+//
+//   - owner: the subscriber, temporary queue, link to another router or multicast path switch that a [Buffer] belongs to.
+//   - window: the bounds on a buffer's counted copies, by number, bytes and waiting time ([Window]). This is not the glossary's
+//     max-in-flight.
+//   - sweep: a pass over a buffer that counts the copies whose pacing has ended, and drops the copies that do not fit or have
+//     expired ([Buffer.Sweep]).
+//   - slot: the memory of one [Copy] in a buffer's array, without the payload.
+//   - budget: the account that a user's message memory is "charged" to (endpoint.Budget). All budgets draw on one limit.
+//   - pressure: how close the message memory is to that limit: ok, warn, low or full ([MemoryMonitor]).
+//   - quota: the fraction of the limit that all users together may spend on one purpose, such as slots or open transactions.
+//     One user's usage of a quota is a [Share].
 package buffer
 
 import (

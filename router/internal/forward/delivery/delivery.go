@@ -1,8 +1,3 @@
-// Package delivery tracks one message as it passes through a router: who still needs the bytes, what the outcome is, and whether
-// the message holds its publisher's credit. Other packages decide where the message goes. This package also counts the requests
-// that await a reply (calls.go).
-//
-// No method blocks, other than on a mutex. A *endpoint.Batch may always be nil.
 package delivery
 
 import (

@@ -3,6 +3,14 @@
 //
 // The package must be used in a synctest bubble. Each action returns once all effects have happened, and timeouts apply only in
 // [Router.Tick]. A test fails if any memory is still charged after the connections have closed.
+//
+// # Terms
+//
+// Package delivery defines distributor, paced, end to end, bundle and flush marker. Package neighbor defines lane.
+//
+//   - peer: the test's end of a connection to the router ([Peer]), whether it plays a client or another router.
+//   - name: the string by which a test identifies a message ([Encode]).
+//   - grant: to set a link's credit ([Receiver.Grant]). The word has nothing to do with the glossary's grants for routers.
 package forwardtest
 
 import (

@@ -8,6 +8,22 @@
 // Each router appears in exactly one subtree, so no router gets a duplicate, even while routers disagree about the topology (G5).
 // A copy that cannot follow its path is dropped. A transit router never reroutes a copy, because that could reorder messages
 // (switch.go).
+//
+// # Terms
+//
+// Package delivery defines copy, part and reference.
+//
+//   - audience: the set of routers that must get a message ([Audience]). Each of these routers is a "recipient".
+//   - class: one of the three priorities of copies between routers. Order is preserved only within a class.
+//   - path: the sequence of routers that the copies of one class take from the origin to one recipient.
+//   - hop: a step from this router to a neighbor, with the subtree that the neighbor must serve.
+//   - transit router: a router that forwards another router's copy. A [Transit] says what to do with such a copy.
+//   - epoch: the version of the topology with which the origin routed a copy (pathEpoch), and not the glossary's epoch.
+//   - flush marker: a copy without an address, which the origin sends down an old path. When the marker is settled, all earlier
+//     copies have arrived or are lost, and the path is "flushed".
+//   - path switch: the change from an old path to a new path. New copies are "held" until the old path is flushed, or makes no
+//     progress for [FlushTimeout] (pathSwitch).
+//   - order guard: a recipient's record of the newest epoch from one origin. Copies of older epochs are dropped ([OrderGuards]).
 package multicast
 
 import (

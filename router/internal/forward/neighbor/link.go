@@ -6,6 +6,19 @@
 //   - Bulk lanes carry large messages, and are opened on demand (bulk.go).
 //
 // Copies of one route and class arrive in order. Each copy is a part of its delivery until the other router has answered.
+//
+// # Terms
+//
+// Package delivery defines copy, part, reference, taken, paced, bundle and stream.
+//
+//   - class: one of the three priorities of copies between routers: low, normal or high.
+//   - route: the copies that must stay in order, because they have the same publisher, address and class.
+//   - label: the prefix of each copy, which tells the other router what to do with the copy (wire.Label).
+//   - large message: here, a stream or a message above maxSharedSize.
+//   - fairness key: the user who published a large message or, without a login, the first segment of the address (fairnessKey).
+//     Different keys share a bulk lane only when all bulk lanes are busy.
+//   - flush marker: a copy without an address, whose result shows that the earlier copies on a lane have arrived or are lost.
+//   - successor: the Link of a new connection to the same router, which takes over the buffered copies ([Link.HandOver]).
 package neighbor
 
 import (

@@ -1,9 +1,3 @@
-// Package publisher serves the links on which clients and edges publish.
-//
-// A [Publisher] checks each message, and passes the message to a route, which carries one publisher's messages to one address.
-// The route asks the store for admission (permission to proceed), and queues the message while the store says to wait. The route
-// then gives the message to the store and to the address table. The result comes back through message.Settle, which answers the
-// sender and returns a credit to the link.
 package publisher
 
 import (

@@ -1,8 +1,3 @@
-// Package subscriber sends direct messages to the non-durable receivers of clients.
-//
-// A [Subscriber] gets messages in two ways. A topic offers copies through the subscriber's [Group], and a copy waits in the
-// subscriber's buffer if the client has no credit. A temporary queue or an anycast balancer buffers the messages itself, and
-// passes a message to the subscriber only if the client can take the message at once.
 package subscriber
 
 import (

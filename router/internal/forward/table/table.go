@@ -1,7 +1,3 @@
-// Package table maps the addresses in use at a router to their receivers, and gives each message to the receivers of the
-// message's address.
-//
-// A publisher holds its [Address], whose [Targets] are an immutable snapshot, so publishing needs no lookup and no lock.
 package table
 
 import (

@@ -1,7 +1,3 @@
-// Package temporary implements temporary addresses: their lifetime across routers ([Registry]), and their messages ([Queue]).
-//
-// The router that creates an address is the address's owner. The name _temp/<node>/<random> includes the owner, so a reply can be
-// routed before any announcement could arrive.
 package temporary
 
 import (

@@ -2,6 +2,16 @@
 //
 // Each occurrence of a condition is reported once, and one check emits a bounded number of events. A new leader may repeat an
 // event, but loses no event about a limit. All methods must be called on the leader's loop.
+//
+// # Terms
+//
+// The Terms of package leader define epoch, loop, batch, feed, scan, suspended, low mark and stall.
+//
+//   - alarm: the state of a subscription that is at a limit or is stalled. An alarm is raised when that state begins, and cleared
+//     when the state ends. It is separate from the glossary's conditions.
+//   - size alarm, age alarm: the alarm for max-messages and max-bytes, and the alarm for max-age.
+//   - reported: the alarm's event has been emitted. For a limit, a later batch records that in the subscription's status.
+//   - budget: the number of events that a check may still emit (maxEvents). The DispatchBudget is unrelated: it bounds memory.
 package alarm
 
 import (

@@ -3,6 +3,16 @@
 //
 // A component that removes messages from a backlog must record the removal in the subscription's Change, so that later components
 // see the backlog as the command will leave it. Batch.Size is an estimate, and may leave out small operations.
+//
+// # Terms
+//
+// The Terms of package leader define seq, totals, settled, withheld and suspended.
+//
+//   - command, operation: a command is one Raft entry (shard.Command), and an operation is one change within the command. A
+//     command is in flight from its proposal until it is applied; the glossary uses "in flight" for messages.
+//   - change: what the batch removes from one subscription's backlog (Change).
+//   - scan: a pass over many subscriptions that adds operations, within a ScanBudget. It is not a cursor's scan of its backlog.
+//   - linger: to delay the next batch briefly, so that the publishers that were just acknowledged can join that batch (Linger).
 package batch
 
 import (

@@ -1,5 +1,16 @@
 // Package budget bounds the memory that dispatch uses on one node, and shares that memory among users and their cursors. The
 // Budget adds up the charges, so each Charge must be released when its cursor is deleted or the leader's epoch ends.
+//
+// # Terms
+//
+// The Terms of package leader define epoch, settled, scan, entry and payer.
+//
+//   - tracked bytes: the state machine's memory for settled ranges above a cursor's floor, failure counts, holes (deleted ranges
+//     within a feed) and drop logs. Every replica has this memory; see shard.Machine.AllTrackedBytes.
+//   - charge: the memory of one cursor, which counts against the cursor's payer (Charge).
+//   - share: a cursor's fair part of the limit. The limit is divided among the users, and then among each user's cursors.
+//   - shed: to discard the entries of messages that are scanned but not sent. No message is lost, because the scan returns later.
+//   - overtake: to send a message of high priority ahead of the scan (Charge.MayOvertake).
 package budget
 
 import (

@@ -4,6 +4,19 @@
 // The node surveys all of its shards, and publishes the results as immutable values: Survey, Share and UploadSpace. Each leader
 // enforces the results in its own shard, with Limits and UploadLimiter. Limits, UploadLimiter and Trimmer must be used only on
 // the leader's loop.
+//
+// # Terms
+//
+// The Terms of package leader define epoch, loop, batch, seq, feed, head, tail, settled and floor.
+//
+//   - survey: the node's comparison of the backlogs with the disk space, which gives the size at which backlogs must stop.
+//   - disk limit: a temporary limit, enforced like max-bytes, that holds a large backlog at its current size (Limits).
+//   - share: the bound on the user who stores the most, beyond which that user's publishes are refused (Share).
+//   - upload: the tail of a large message that is not published yet. An upload arrives in parts, and belongs to no backlog.
+//   - trim, hole: to trim is to delete messages that no subscription needs. Trimming in the middle of a feed leaves a hole.
+//   - watched: a feed that may have messages to trim (Trimmer.Watch).
+//   - sweep: one pass over a watched feed that finds the ranges to trim. A sweep's work is counted in steps, which are unrelated
+//     to the steps of the loop.
 package disk
 
 import (

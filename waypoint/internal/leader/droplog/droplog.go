@@ -9,6 +9,20 @@
 //   - An operator purges the message; see Erase.
 //
 // The disk.Trimmer then deletes the message. All methods must be called on the leader's loop.
+//
+// # Terms
+//
+// The Terms of package leader define epoch, loop, tick, batch, seq, feed, totals and low mark.
+//
+//   - erase: to make a dropped message unrecoverable. The drop itself stays in the drop log.
+//   - closed extent: a drop extent whose messages are not recoverable.
+//   - tier: one of three classes of extents, which a log gives up in this order: closed extents, overflow drops, and failed
+//     messages (rejected, or at max-deliveries).
+//   - quota, allowance: the quota bounds the recoverable bytes of each subscription of a user. The Allowance bounds the disk
+//     space and memory of all drop logs of the shard together.
+//   - round: one pass in which the Pruner measures all drop logs, and then shrinks the logs that are too large.
+//   - redeliver: to append a copy of a dropped message, the original, to the backlog. This is not AMQP's repeated delivery.
+//   - page: the originals that one pb.RedeliverRequest covers.
 package droplog
 
 import (

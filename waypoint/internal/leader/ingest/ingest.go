@@ -1,20 +1,3 @@
-// Package ingest receives publishes and transactions, and decides which messages are stored.
-//
-// Each router numbers its publishes to a shard consecutively; that sequence is the router's publish stream. The command that
-// stores the messages also records each stream's last number and unacknowledged refusals. A session starts with a Welcome that
-// reports both, and the router resends the remaining publishes in order. A leader change therefore neither loses, duplicates nor
-// reorders a publish (G3, G4). For example, if a router has sent publishes 1 to 10 and the old leader has committed 1 to 7, the
-// new leader's Welcome reports 7, and the router resends 8 to 10.
-//
-// This file has the streams. publish.go collects publishes into a batch, decide.go admits or refuses each publish, and applied.go
-// acknowledges the results. upload.go handles large messages, part.go the admission of transactions, and transactions.go the
-// two-phase commit.
-//
-// The word "part" has two meanings in this package. An upload's part is a piece of a large message (upload.go). A transaction's
-// part consists of the transaction's publishes and outcomes in one shard (part.go).
-//
-// Ingest sees subscribers only through the interfaces in config.go. All methods must be called on the leader's loop, unless
-// documented otherwise.
 package ingest
 
 import (

@@ -1,8 +1,3 @@
-// Package inspect describes subscriptions for operators and queue browsers, using only the state machine: statistics, messages,
-// stalls, rates and the history of a backlog.
-//
-// The package changes no state and knows nothing of links, so all functions are safe to call off the loop. The caller is
-// responsible for confirming that the replica is still the leader.
 package inspect
 
 import (

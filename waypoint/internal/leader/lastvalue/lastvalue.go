@@ -25,6 +25,18 @@
 // no key.
 //
 // All methods must be called on the leader's loop.
+//
+// # Terms
+//
+// The Terms of package leader define epoch, loop, tick, batch, seq, record, feed, settled and locked.
+//
+//   - key: a hash of the property that says which value a message carries (shard.StreamPublish.ValueKey).
+//   - update, superseded: an update is a new message whose key is in the backlog already. The older message is then superseded,
+//     or outdated.
+//   - free: no consumer, transaction or disconnected router can hold the message (Config.IsFree).
+//   - flagged: superseded, but still in the backlog, and marked as superseded in the state machine.
+//   - spared: flagged although free, and still allowed to be sent, so that a slow consumer gets some value for the key.
+//   - forecast: a prediction of the messages that a batch's updates will drop, which the limits need in advance (Forecast).
 package lastvalue
 
 import (

@@ -1,13 +1,3 @@
-// Package limiter chooses the messages that limits, expiry and operators drop, and suspends full subscriptions.
-//
-//   - If a new message takes a backlog over a size limit, the command that stores the message also drops the excess.
-//   - max-messages counts and drops only the messages that wait for a consumer (exempt.go).
-//   - The other limits drop messages in flight last, with model.CauseInFlight. No limit drops a message that a transaction has
-//     locked.
-//   - If a disk read fails during a search, the search selects no messages.
-//
-// The limiter reaches dispatch only through the interfaces Cursors and DeadLetters. All methods must be called on the leader's
-// loop.
 package limiter
 
 import (

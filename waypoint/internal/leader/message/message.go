@@ -1,11 +1,3 @@
-// Package message loads stored messages into the leader's memory. No other package reads payloads from the state machine.
-//
-//   - The Read functions, ScanBacklog, Select and Chunk do disk I/O, and are safe to call off the loop, for example on a Reader.
-//     A message may be deleted at any time, and is then omitted or reported as storage.ErrNotFound.
-//   - Cache holds the newest messages of all feeds. Each feed's part, Recent, has no holes. Both types must be used only on the
-//     loop.
-//   - Finder searches a feed for a position, in the cache and on disk.
-//   - ParseHead extracts the fields that are copied from a payload into the message's record.
 package message
 
 import (

@@ -2,6 +2,14 @@
 //
 // A scrape never waits for the loop: it reads the state machine, and the values that the loop has last set. The number of
 // series is bounded, however many subscriptions there are.
+//
+// # Terms
+//
+// The Terms of package leader define epoch, loop, tick, floor and stall.
+//
+//   - diagnosis: the stalls that the leader's inspector periodically finds on the loop, and passes to Metrics.SetStalls.
+//   - limit drop: a message that a retention limit has dropped (inspect.LimitDrops).
+//   - seriesSelector: chooses the subscriptions that get their own Prometheus series. It is unrelated to a message selector.
 package metrics
 
 import (

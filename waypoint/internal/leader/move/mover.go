@@ -2,6 +2,15 @@
 //
 // A move runs off the loop, and does not change the backlog: the leader chooses each message, and drops the message after the
 // move. A move is idempotent, because the message's deduplication key depends only on replicated state.
+//
+// # Terms
+//
+// The Terms of package leader define loop, seq, feed, rebind, head and settled.
+//
+//   - move: the publishing of one message at its destination. It is not the glossary's move of a replica.
+//   - origin: the address and subscription that a dead letter came from, as recorded in the dead-letter annotation.
+//   - requeue: an operator's move of a dead letter back to its origin, or to another address.
+//   - job: several moves of one subscription that run together (Job).
 package move
 
 import (

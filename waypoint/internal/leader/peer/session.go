@@ -2,6 +2,16 @@
 //
 // A router has at most one open session. Sending to a closed session does nothing, so callers need not check. Messages are
 // buffered until Table.Flush. All methods must be called on the leader's loop, unless their comments say otherwise.
+//
+// # Terms
+//
+// The Terms of package leader define epoch and loop.
+//
+//   - session: the connection between this leader and one process of a router (Session). It is not an AMQP session.
+//   - welcomed: the leader has completed the session's handshake with a Welcome, which says where the router's publishes resume.
+//   - reset: to close a session, so that the router opens a new session and both sides resynchronize (Session.Reset).
+//   - restricted: the router is not a cluster member, so its grant is checked for each publish and link.
+//   - exception: a publish that an acknowledgment lists separately, because the publish was refused or matched no subscription.
 package peer
 
 import (

@@ -2,6 +2,18 @@
 //
 // Every change is broadcast, and a new session gets the whole state, so a router's copy is never stale for long. Backpressure
 // must be used only on the loop of its leader. Memory is shared by the leaders of a node.
+//
+// # Terms
+//
+// The Terms of package leader define epoch, loop, batch, view, feed, rebind and session.
+//
+//   - pressure: a shortage of disk space or memory (rpc.Pressure). Depending on the level, publishers are warned (LevelWarn), get
+//     less credit (LevelLow), or are refused (LevelFull).
+//   - refusal: the reason why a publish is not stored, as sent to a router (pb.Refusal).
+//   - low mark: 90% of a limit (shard.LowMark).
+//   - refusing feed: a feed that takes no publishes, because a subscription with overflow reject has reached a limit and has not
+//     yet fallen to the low mark.
+//   - rejection: a note that a publish did not fit into a backlog, kept only for reporting. It is not the AMQP outcome rejected.
 package pressure
 
 import (

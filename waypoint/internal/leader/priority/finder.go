@@ -11,6 +11,15 @@
 // For example, a backlog has 10,000 messages of priority 5, and then one of priority 9. The search for priority 9 reads all
 // 10,001 records, and also buffers the first 256 (maxFound) of priority 5. The next search for priority 5 starts at the 257th
 // record.
+//
+// # Terms
+//
+// The Terms of package leader define loop, seq, record, feed, settled and scan.
+//
+//   - urgent message: a message whose priority lets it overtake older messages, and so be sent ahead of the cursor's scan.
+//   - lane: dispatch's position in the backlog for one priority, which can be ahead of the scan.
+//   - level: the Finder's buffer for one priority.
+//   - search: one pass over a range of records, which fills the levels (Search).
 package priority
 
 import (

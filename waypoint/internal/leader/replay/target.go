@@ -2,6 +2,21 @@
 // from before the feed's start. Pacer keeps the reads of replays and backfills from delaying live subscribers.
 //
 // The package does not move cursors; the leader proposes the seek. All methods must be called on the leader's loop.
+//
+// # Terms
+//
+// The Terms of package leader define epoch, loop, batch, seq, record, view, feed, rebind and totals. Package shard defines
+// elapsed time.
+//
+//   - source: the feed of a history, from which a backfill copies records (shard.HistorySource). A history is implemented as a
+//     cursor without consumers.
+//   - inherit: a new history takes over the older messages of histories with wider or narrower patterns, by a seek of its own.
+//   - part: an address or pattern within a history, with the seq after which the history is complete for it (shard.Coverage).
+//   - hole: a range in the middle of a feed whose messages are deleted.
+//   - chunk: the records that one command of a backfill prepends to a feed.
+//   - live traffic: new messages for subscribers that had received everything (Pacer.RecordLiveTraffic).
+//   - paced, turn: while there is live traffic, replays and backfills are paced: together they get one small read, a turn, per
+//     replayInterval.
 package replay
 
 import (

@@ -21,6 +21,21 @@
 //
 // A rejected alternative was to skip the selectors of a costly message. If such a message were stored as though it matched, it
 // would evict messages that really match.
+//
+// # Terms
+//
+// The Terms of package leader define epoch, batch, record, view and session.
+//
+//   - stream, item: a stream is the numbered sequence of one router's publishes to the shard. An item is one element: a publish,
+//     or a transaction's part.
+//   - publisher: a user, or a single client that has no login (rpc.Publisher).
+//   - quantum, turn: a quantum is what one session may add to a batch before the next session is served. A turn is the work that
+//     one publisher may cause in one round of its stream (Turns).
+//   - long command: a command in which a single item has at least LongCommand of work, or one publisher touches LongCommandVisits
+//     nearly full backlogs.
+//   - cooldown: the time after a long command during which the items of the responsible publisher are deferred (Cooldowns).
+//   - wide, slot: a transaction is wide if its work is at least LongCommand. A wide transaction needs its publisher's slot, of
+//     which there is one per node (WideSlots).
 package work
 
 import (

@@ -1,7 +1,3 @@
-// Package cluster implements support-bundle and the commands that set up, inspect, change and recover a cluster.
-//
-// The init command writes files, and recover works on a stopped node. Each command in members.go describes a memberChange, which
-// a changeRun previews, commits and then monitors with a clusterWatcher.
 package cluster
 
 import (

@@ -1,5 +1,3 @@
-// Package messaging implements pub, sub and bench, the commands that connect over AMQP. Package waypoint/client handles their
-// failovers.
 package messaging
 
 import (

@@ -1,12 +1,3 @@
-// Package target selects the node and the login for a command, and connects to the node.
-//
-// [Flags] combines the flags, the environment and the saved contexts into a [Target], which opens the admin API or an AMQP
-// connection. These rules hold throughout:
-//
-//   - No error or printed URL contains a password or a token.
-//   - A context's login is sent only to the context's own nodes, or to peers whose certificates the context's CA has signed; see
-//     flags.go and [Target.PeerURL].
-//   - An admin request is never retried at another node unless the request is idempotent; see failover.go.
 package target
 
 import (

@@ -1,0 +1,27 @@
+// Package subscriber sends direct messages to the non-durable receivers of clients.
+//
+// A [Subscriber] gets messages in two ways. A topic offers copies through the subscriber's [Group], and a copy waits in the
+// subscriber's buffer if the client has no credit. A temporary queue or an anycast balancer buffers the messages itself, and
+// passes a message to the subscriber only if the client can take the message at once.
+//
+// # Terms
+//
+// Package delivery defines copy, part, reference, accepted on enqueue, end to end, bundle and stream.
+//
+//   - tick: the unit of time for the timeouts, half a second ([TickInterval]).
+//   - window: the bounds on the copies in a subscriber's buffer (buffer.Window), and not the glossary's max-in-flight.
+//   - taken: a subscriber takes a message when the copy is sent. After maxPrefetch copies without an outcome from the client,
+//     further copies count as taken only when settled.
+//   - active: a subscriber is active for [ActiveTicks] after taking or settling a message, and otherwise "idle".
+//   - paced: a message is paced while it holds its publisher's credit, which lasts until a subscriber takes the message or no
+//     active subscriber waits for it.
+//   - group: one user's subscribers to one address or pattern ([Group]), which are the group's "members". These words have
+//     nothing to do with Raft groups or the cluster's members.
+//   - joined: a member's serial number in its group (membership.joined). A range of these numbers identifies a set of members.
+//   - distributor: the goroutine that makes the copies of a message, normally the goroutine that read the message.
+//   - work: the estimated time to evaluate selectors and to make copies.
+//   - allowance: the work that a distributor may do for the subscribers of one user (User.allowance).
+//   - worker: a user's own goroutine, which serves the subscribers that exceed the allowance.
+//   - job: a message that a worker still has to offer to some members of a group (fanoutJob).
+//   - receipt: the object that gets the outcome of a copy that can be redelivered ([Receipt]).
+package subscriber
