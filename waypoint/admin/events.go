@@ -25,7 +25,7 @@ type Event struct {
 
 	Messages     uint64            `json:"messages,omitempty" doc:"Messages dropped since the previous such event, or messages that wait."`
 	Causes       map[string]uint64 `json:"causes,omitempty" doc:"The same messages by cause."`
-	TotalDropped uint64            `json:"totalDropped,omitempty" doc:"Messages ever dropped."`
+	TotalDropped uint64            `json:"totalDropped,omitempty" doc:"Messages dropped since the creation or the last seek."`
 
 	Seq uint64 `json:"seq,omitempty" doc:"The sequence number of the message that holds back others."`
 

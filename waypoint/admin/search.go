@@ -48,7 +48,7 @@ type SubscriptionSummary struct {
 	TimeToLimitSeconds float64 `json:"timeToLimitSeconds,omitempty" doc:"Time until that limit is reached."`
 	In                 float64 `json:"in" doc:"Messages published per second."`
 	Out                float64 `json:"out" doc:"Messages settled or expired per second."`
-	Dropped            uint64  `json:"dropped" doc:"Messages ever dropped."`
+	Dropped            uint64  `json:"dropped" doc:"Messages dropped since the creation or the last seek."`
 	Consumers          uint64  `json:"consumers" doc:"Number of attached consumers."`
 	Blocked            string  `json:"blocked,omitempty" doc:"The name of its most important blocked reason."`
 	// AllBlocked holds the names of all blocked reasons. The node searches this field, and does not send it to clients.

@@ -62,7 +62,7 @@ type Subscription struct {
 
 	Enqueued     uint64            `json:"enqueued" doc:"Messages ever added: acknowledged + dropped + superseded + messages."`
 	Acknowledged uint64            `json:"acknowledged" doc:"Messages ever acknowledged."`
-	Dropped      uint64            `json:"dropped" doc:"Messages ever dropped."`
+	Dropped      uint64            `json:"dropped" doc:"Messages dropped since the creation or the last seek."`
 	Superseded   uint64            `json:"superseded,omitempty" doc:"Messages that last-value has replaced with newer ones."`
 	Causes       map[string]uint64 `json:"causes,omitempty" doc:"Dropped messages by cause."`
 	Seeks        uint64            `json:"seeks,omitempty" doc:"Number of seeks. Each restarts the counters above."`

@@ -4178,7 +4178,7 @@ components:
           minimum: 0
           type: integer
         dropped:
-          description: Messages ever dropped.
+          description: Messages dropped since the creation or the last seek.
           format: int64
           minimum: 0
           type: integer
@@ -4415,7 +4415,7 @@ components:
           minimum: 0
           type: integer
         dropped:
-          description: Messages ever dropped.
+          description: Messages dropped since the creation or the last seek.
           format: int64
           minimum: 0
           type: integer

@@ -111,7 +111,7 @@ func parseBundle(d *delivery.Delivery, label *wire.Label) (err error) {
 	isPlain := d.OnEnqueue && d.Presettled && d.Content.Format() == wire.FormatAMQP
 	isToTopic := !d.Marker && label.Path != wire.NoPath
 	if !isPlain || !isToTopic || d.IsStream() {
-		return errors.New("a run between routers must have presettled messages to a topic")
+		return errors.New("a bundle between routers must have presettled messages to a topic")
 	}
 	d.BundleLen, err = wire.CountBundle(d.Content.Encoded())
 	return err

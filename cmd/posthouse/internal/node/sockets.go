@@ -272,13 +272,15 @@ func (s *socketPools) move(nc net.Conn, to *socketPool) bool {
 	if warn {
 		to.warned = time.Now()
 	}
+	// A pool of size 0 is full, but has no socket to evict. A node that is alone in its cluster can have such pools for members.
+	canEvict := !to.refusesWhenFull && to.count > 0
 	var evicted *socket
-	if full && !to.refusesWhenFull {
+	if full && canEvict {
 		evicted, _ = to.victim()
 		evicted.leavePoolLocked()
 		evicted.closed = true
 	}
-	moved := !full || !to.refusesWhenFull
+	moved := !full || canEvict
 	if moved {
 		c.leavePoolLocked()
 		c.enterPoolLocked(to)
@@ -290,7 +292,7 @@ func (s *socketPools) move(nc net.Conn, to *socketPool) bool {
 	}
 	if warn {
 		action := "closing the oldest"
-		if to.refusesWhenFull {
+		if !canEvict {
 			action = "refusing new ones"
 		}
 		s.log.Warn("too many connections, "+action+"; look for a connection leak, or raise the open file limit and memory",

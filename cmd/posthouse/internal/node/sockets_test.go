@@ -208,6 +208,9 @@ func TestG07FullPoolRefusesRoutersButEvictsOldRaftSockets(t *testing.T) {
 	if stale.SetDeadline(time.Time{}) == nil || fresh.SetDeadline(time.Time{}) != nil {
 		t.Error("the new Raft connection did not replace the old one")
 	}
+	if s.move(accept(), &s.members) {
+		t.Error("a pool of size 0 admitted a socket")
+	}
 }
 
 func TestG15FloodEvictsItsOwnSockets(t *testing.T) {

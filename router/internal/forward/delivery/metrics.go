@@ -45,6 +45,7 @@ func NewMetrics(r prometheus.Registerer) *Metrics {
 	}
 	for _, cause := range []Cause{
 		DropWindow, DropTime, DropSize, DropMemory, DropNoPath, DropLate, DropShare, DropWork, DropSlowPublisher, DropFailures,
+		DropGrant,
 	} {
 		m.Dropped(cause, 0)
 	}

@@ -61,17 +61,18 @@ func newClusterWatcher(env *command.Env, view admin.Cluster, out io.Writer) *clu
 
 // learn adds the members in a view to the sources.
 func (w *clusterWatcher) learn(view admin.Cluster) {
-	env, t := w.Env, w.Env.Target
 	for _, m := range view.Nodes {
 		if slices.Contains(w.leaving, m.Name) || slices.ContainsFunc(w.sources, func(s apiSource) bool { return s.member == m.Name }) {
 			continue
 		}
 		address := adminAddress(m)
-		// If there is a login, use a discovered address only if the user's CA verifies the node, or if the address is loopback
-		// and the password or token is not from a context.
-		if address != "" && ((t.User == "" && t.Token == "") || (t.TLS && t.CA != "") || (t.SecretContext == "" && config.IsLoopback(address))) {
-			client := *env.Admin
-			client.URL = t.URL.Scheme + "://" + address
+		if address == "" {
+			continue
+		}
+		// PeerURL fails if the login may not be sent to that address. The watcher then does without this member.
+		if peerURL, err := w.Env.Target.PeerURL(address); err == nil {
+			client := *w.Env.Admin
+			client.URL = peerURL
 			w.sources = append(w.sources, apiSource{m.Name, &client})
 		}
 	}
