@@ -142,7 +142,7 @@ func (l lineage) abandon(s *membership.NodeStatus) {
 	if !n.record().Membership.Pending || n.excluded.Err() != nil {
 		return
 	}
-	if err := n.updateRecord(func(r *journal.Record) { noteRun(r, s) }); err != nil {
+	if err := n.updateRecord(func(r *journal.Record) { recordPeerRun(r, s) }); err != nil {
 		n.logger.Error("cannot persist that a member of the original cluster has run", "error", err)
 	}
 	n.exclude(fmt.Sprintf("this data directory was recovered, but the original cluster still has a quorum and is serving "+

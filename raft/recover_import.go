@@ -128,9 +128,9 @@ func (r *recovery) recordCopies(ids []uint32, source Inventory) error {
 	})
 }
 
-// noteRun records that a member of the old formation has run after the recovery. That member's earlier export is outdated, and a
+// recordPeerRun records that a member of the old formation has run after the recovery. That member's earlier export is outdated, and a
 // second recovery must not trust the export.
-func noteRun(rec *journal.Record, s *membership.NodeStatus) {
+func recordPeerRun(rec *journal.Record, s *membership.NodeStatus) {
 	if rec.Inventory != nil {
 		v := *rec.Inventory
 		v.Seen = withEntry(v.Seen, s.Self, s.Incarnation.Number)

@@ -69,7 +69,7 @@ const (
 // between disk.warn and disk.low for the Raft log, for dropped messages that are not deleted yet, and for the backlogs that may
 // still grow.
 func quorumSpaceOf(reports []raft.Report) quorumSpace {
-	var voters, live, ample, aboveLow int
+	var voters, live, sufficient, aboveLow int
 	for _, r := range reports {
 		if !r.Voter {
 			continue
@@ -80,18 +80,18 @@ func quorumSpaceOf(reports []raft.Report) quorumSpace {
 		}
 		live++
 		if r.DiskLevel == storage.SpaceOK {
-			ample++
+			sufficient++
 		}
 		if r.DiskLevel < storage.SpaceLow {
 			aboveLow++
 		}
 	}
 	switch quorum := voters/2 + 1; {
-	case ample >= quorum:
+	case sufficient >= quorum:
 		return spaceSufficient
 	case live < quorum:
 		return spaceUnknown
-	case live-ample > voters-quorum:
+	case live-sufficient > voters-quorum:
 		// Every possible quorum includes a short disk, however much space the absent voters have.
 		return spaceShort
 	case aboveLow < quorum:

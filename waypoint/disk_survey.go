@@ -385,23 +385,23 @@ func (d *diskSurveyor) erasingMayEndShortage(shards []surveyedShard) bool {
 // the needed bytes fall from a peak of 100 GiB to under 90 GiB, the tracker reports for the next 10 s (reclaimTime) that space is
 // being reclaimed.
 type reclaimTracker struct {
-	peak uint64    // the most bytes that were stored
-	fell time.Time // when the stored bytes fell a tenth below peak, or zero
+	peak   uint64    // the most bytes that were stored
+	fellAt time.Time // when the stored bytes fell a tenth below peak, or zero
 }
 
 // observe records a measurement, and reports whether the needed bytes have fallen a tenth below their peak within the last
 // reclaimTime. The bytes of removed subscriptions count as deleted, because meta purges these subscriptions when disk space is
 // low.
 func (r *reclaimTracker) observe(needed, removed uint64, now time.Time) (reclaiming bool) {
-	if !r.fell.IsZero() && now.Sub(r.fell) >= reclaimTime {
+	if !r.fellAt.IsZero() && now.Sub(r.fellAt) >= reclaimTime {
 		*r = reclaimTracker{}
 	}
 	r.peak = max(r.peak, needed+removed)
 	nearPeak := r.peak - r.peak/10
 	if needed+removed >= nearPeak {
-		r.fell = time.Time{}
-	} else if r.fell.IsZero() {
-		r.fell = now
+		r.fellAt = time.Time{}
+	} else if r.fellAt.IsZero() {
+		r.fellAt = now
 	}
 	return needed < nearPeak
 }

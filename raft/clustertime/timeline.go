@@ -76,8 +76,8 @@ func (t *Timeline) orZero() *Timeline {
 
 var zero Timeline
 
-// skipped returns the sum of the effective jumps since the elapsed time start.
-func (t *Timeline) skipped(start int64) (sum int64) {
+// effectiveJumpsSince returns the sum of the effective jumps since the elapsed time start.
+func (t *Timeline) effectiveJumpsSince(start int64) (sum int64) {
 	jumps := t.orZero().Confirmed
 	for i := len(jumps) - 1; i >= 0 && jumps[i].After >= start; i-- {
 		sum += jumps[i].Size
@@ -86,11 +86,13 @@ func (t *Timeline) skipped(start int64) (sum int64) {
 }
 
 // Age returns the milliseconds between the elapsed times start and now, including effective jumps.
-func (t *Timeline) Age(start, now int64) int64 { return max(now-start+t.skipped(start), 0) }
+func (t *Timeline) Age(start, now int64) int64 { return max(now-start+t.effectiveJumpsSince(start), 0) }
 
 // Deadline returns the elapsed time at which something stored at start reaches age, in milliseconds. The result is always
 // positive, and moves earlier when a jump takes effect.
-func (t *Timeline) Deadline(start, age int64) int64 { return max(add(start-t.skipped(start), age), 1) }
+func (t *Timeline) Deadline(start, age int64) int64 {
+	return max(add(start-t.effectiveJumpsSince(start), age), 1)
+}
 
 // Cutoff returns the latest elapsed time whose Age at now is at least age.
 func (t *Timeline) Cutoff(now, age int64) int64 {
@@ -132,7 +134,7 @@ func (t *Timeline) Wall(elapsed int64) int64 {
 	if t == nil || elapsed == 0 {
 		return elapsed
 	}
-	wall := elapsed + t.Offset - t.skipped(elapsed)
+	wall := elapsed + t.Offset - t.effectiveJumpsSince(elapsed)
 	for _, j := range t.Pending {
 		if j.After < elapsed {
 			wall += j.Size
@@ -158,7 +160,7 @@ func (t *Timeline) PendingAging() int64 {
 			next.confirm(j)
 		}
 	}
-	return next.skipped(math.MinInt64) - t.skipped(math.MinInt64)
+	return next.effectiveJumpsSince(math.MinInt64) - t.effectiveJumpsSince(math.MinInt64)
 }
 
 // Skew returns the milliseconds by which wall is ahead of the effective wall-clock time at the elapsed time now.

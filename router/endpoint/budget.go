@@ -139,13 +139,13 @@ func (b *Budget) Charge(n int64) {
 // Release subtracts n bytes that were added by Charge.
 func (b *Budget) Release(n int64) { b.Charge(-n) }
 
-// lendPercent is the usage, in percent of the limit, up to which Borrow succeeds. The remainder is kept for publishers.
-const lendPercent = 60
+// borrowPercent is the usage, in percent of the limit, up to which Borrow succeeds. The remainder is kept for publishers.
+const borrowPercent = 60
 
 // Borrow is like Charge, for a buffer that can work without the extra memory. If the usage would exceed 60% of the limit, Borrow
 // charges nothing and returns false.
 func (b *Budget) Borrow(n int64) bool {
-	if b.Used()+n > b.limit*lendPercent/100 {
+	if b.Used()+n > b.limit*borrowPercent/100 {
 		return false
 	}
 	b.Charge(n)

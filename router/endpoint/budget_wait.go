@@ -55,13 +55,13 @@ const (
 
 // nextFrame describes the transfer frame that a reader is about to process.
 type nextFrame struct {
-	receiver *Receiver
-	stream   *Stream // the Stream that the frame continues, or nil
-	first    bool
-	last     bool
-	heldBack bool      // the frame begins a message on a client's link that is marked by HoldBack
-	pausable bool      // heldBack is set, and no consumer can be waiting for the connection's frames
-	place    time.Time // when the frame's message first had to wait; the sort key of the waitList
+	receiver      *Receiver
+	stream        *Stream // the Stream that the frame continues, or nil
+	first         bool
+	last          bool
+	heldBack      bool      // the frame begins a message on a client's link that is marked by HoldBack
+	pausable      bool      // heldBack is set, and no consumer can be waiting for the connection's frames
+	firstWaitedAt time.Time // when the frame's message first had to wait; the sort key of the waitList
 }
 
 func (f *nextFrame) class() frameClass {
@@ -158,7 +158,7 @@ func (b *Budget) wait(frame nextFrame, since time.Time, stop, interrupt <-chan s
 func (l *waitList) add(w *waiter) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	i, _ := slices.BinarySearchFunc(l.all, w.frame.place, func(other *waiter, place time.Time) int { return other.frame.place.Compare(place) })
+	i, _ := slices.BinarySearchFunc(l.all, w.frame.firstWaitedAt, func(other *waiter, place time.Time) int { return other.frame.firstWaitedAt.Compare(place) })
 	l.all = slices.Insert(l.all, i, w)
 	if !l.polling {
 		l.polling = true
@@ -278,10 +278,10 @@ func (rd *reader) awaitMemory() {
 	if rd.waitingSince.IsZero() {
 		rd.waitingSince = time.Now()
 	}
-	if rd.place.IsZero() {
-		rd.place = rd.waitingSince
+	if rd.firstWaitedAt.IsZero() {
+		rd.firstWaitedAt = rd.waitingSince
 	}
-	rd.next.place = rd.place
+	rd.next.firstWaitedAt = rd.firstWaitedAt
 	if !c.cfg.Budget.wait(rd.next, rd.waitingSince, c.closing.stop, c.interrupt) {
 		c.mu.Lock()
 		defer c.mu.Unlock()

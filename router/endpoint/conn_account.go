@@ -40,8 +40,8 @@ type accountCharges struct {
 func (a *accountCharges) releaseChargeLocked(h *holding) {
 	a.buffers.Load().Release(account.Buffers, uint64(h.buffers))
 	h.buffers = 0
-	h.due = h.pins > 0
-	if !h.due {
+	h.releaseOnUnpin = h.pins > 0
+	if !h.releaseOnUnpin {
 		a.account.Release(account.ConnectionMemory, uint64(h.memory))
 		h.memory = 0
 	}
@@ -52,8 +52,8 @@ type holding struct {
 	memory  int64 // charged to account.ConnectionMemory
 	buffers int64 // charged to account.Buffers
 
-	pins int32 // see Receiver.Pin
-	due  bool  // memory is to be released as soon as pins reaches zero
+	pins           int32 // see Receiver.Pin
+	releaseOnUnpin bool  // memory is to be released as soon as pins reaches zero
 }
 
 // Pin keeps the link, its session and its connection charged to the account until Unpin, even after they have ended. A Handler
@@ -69,7 +69,7 @@ func (r *Receiver) addPins(n int32) {
 	defer c.mu.Unlock()
 	for _, h := range []*holding{&r.held, &r.session.held, &c.charges.held} {
 		h.pins += n
-		if h.due {
+		if h.releaseOnUnpin {
 			c.charges.releaseChargeLocked(h)
 		}
 	}

@@ -36,10 +36,10 @@ type reader struct {
 	requests           atomic.Uint32 // see Conn.CountRequest
 
 	// next is the transfer frame that waits for memory.
-	next         nextFrame
-	waitingLink  *Receiver // the link of next, or nil if no frame waits; guarded by Conn.mu
-	waitingSince time.Time
-	place        time.Time // see nextFrame.place
+	next          nextFrame
+	waitingLink   *Receiver // the link of next, or nil if no frame waits; guarded by Conn.mu
+	waitingSince  time.Time
+	firstWaitedAt time.Time // see nextFrame.place
 
 	bytes   uint64 // bytes read but not yet added to Conn.stats
 	reads   uint64 // see Delivery.Read

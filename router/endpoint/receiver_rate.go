@@ -33,8 +33,8 @@ type creditMeter struct {
 	limit uint64 // the rate's limit when due was computed
 }
 
-// turnsPerSecond is roughly how many batches of credit a busy link gets per second.
-const turnsPerSecond = 4
+// batchesPerSecond is roughly how many batches of credit a busy link gets per second.
+const batchesPerSecond = 4
 
 // LimitRate makes each delivery cost one token of rate, whose limit may change at any time. Call LimitRate before Accept.
 func (r *Receiver) LimitRate(rate *account.Rate) {
@@ -66,7 +66,7 @@ func (r *Receiver) meterLocked() {
 		return
 	}
 	m.due = time.Now().Add(m.reserve())
-	r.awaitTurnLocked()
+	r.awaitBatchLocked()
 }
 
 // reserve chooses the size of the next batch, reserves the tokens, and returns the time until the batch is due.
@@ -77,17 +77,17 @@ func (m *creditMeter) reserve() time.Duration {
 		m.batchSize = 1
 		m.unpaid = true
 		return debt
-	case debt > time.Second/turnsPerSecond:
+	case debt > time.Second/batchesPerSecond:
 		m.batchSize /= 2
 	default:
-		m.batchSize = uint32(min(2*uint64(m.batchSize), m.limit/turnsPerSecond))
+		m.batchSize = uint32(min(2*uint64(m.batchSize), m.limit/batchesPerSecond))
 	}
 	m.batchSize = min(max(m.batchSize, 1), m.deferred)
 	return m.rate.Reserve(uint64(m.batchSize))
 }
 
-// awaitTurnLocked gives the peer the reserved batch when the batch is due, or within a second after the rate's limit changes.
-func (r *Receiver) awaitTurnLocked() {
+// awaitBatchLocked gives the peer the reserved batch when the batch is due, or within a second after the rate's limit changes.
+func (r *Receiver) awaitBatchLocked() {
 	m := &r.meter
 	wait := time.Until(m.due)
 	if wait <= 0 || m.rate.Limit() != m.limit {
@@ -102,7 +102,7 @@ func (r *Receiver) awaitTurnLocked() {
 		defer c.mu.Unlock()
 		m.timer = nil
 		if r.usableLocked() {
-			r.awaitTurnLocked()
+			r.awaitBatchLocked()
 			c.signalWriterLocked(nil)
 		}
 	})

@@ -35,7 +35,7 @@ func (s *Session) receiveTransferLocked(t *amqp.Transfer, payload []byte) bool {
 		case admitted:
 			c.cfg.Budget.frameRead(&frame)
 			if frame.last || frame.stream != nil {
-				c.rd.place = time.Time{}
+				c.rd.firstWaitedAt = time.Time{}
 			}
 		case refuses && frame.stream == nil: // The Handler has already seen the start of a Stream, so a Stream cannot be refused.
 			noMemory = true

@@ -127,7 +127,7 @@ func (l *loadedCRLs) add(list *x509.RevocationList) error {
 		return errors.New("is not signed by a trusted CA that may sign CRLs; add its CA to the CA file, also if it is an intermediate one")
 	}
 	ca := l.cas[signer]
-	if l.of(ca) != nil {
+	if l.signedBy(ca) != nil {
 		return errors.New("appears twice; keep only the newest")
 	}
 	unsupported := slices.ContainsFunc(list.Extensions, isUnsupported)
@@ -158,8 +158,8 @@ func isUnsupported(e pkix.Extension) bool {
 	return err != nil || slices.ContainsFunc(fields, func(f asn1.RawValue) bool { return f.Tag > onlyContainsUserCerts })
 }
 
-// of returns the list that a CA has signed, or nil.
-func (l *loadedCRLs) of(ca *x509.Certificate) *crl {
+// signedBy returns the list that a CA has signed, or nil.
+func (l *loadedCRLs) signedBy(ca *x509.Certificate) *crl {
 	for i := range l.crls {
 		if l.crls[i].isSignedBy(ca) {
 			return &l.crls[i]
@@ -178,7 +178,7 @@ func (c *crl) isSignedBy(ca *x509.Certificate) bool {
 // valid again.
 func (l *loadedCRLs) checkReplaces(previous *loadedCRLs) error {
 	for _, old := range previous.crls {
-		switch next := l.of(old.ca); {
+		switch next := l.signedBy(old.ca); {
 		case !slices.ContainsFunc(l.cas, old.isSignedBy):
 			// The CA has been removed from the CA file, so its CRL may be removed too.
 		case next == nil:

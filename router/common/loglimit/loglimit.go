@@ -157,8 +157,8 @@ type allowance struct {
 	all *rate.Limiter
 	// An entry is added only for a line that is written, so the limiter all bounds the size of this map.
 	users        map[string]*rate.Limiter
-	leftOut      int
-	leftOutUsers []string // the users that the dropped lines named, up to maxReportedUsers
+	dropped      int
+	droppedUsers []string // the users that the dropped lines named, up to maxReportedUsers
 }
 
 func (r *repeats) allow(message, user string) bool {
@@ -169,7 +169,7 @@ func (r *repeats) allow(message, user string) bool {
 	if a.take(user, now) {
 		return true
 	}
-	a.leaveOut(user)
+	a.countDropped(user)
 	if r.timer == nil {
 		r.timer = time.AfterFunc(reportDelay, r.report)
 	}
@@ -178,7 +178,7 @@ func (r *repeats) allow(message, user string) bool {
 
 func (r *repeats) allowanceLocked(message string, now time.Time) *allowance {
 	if r.messages[message] == nil && len(r.messages) >= maxMessages {
-		maps.DeleteFunc(r.messages, func(_ string, a *allowance) bool { return a.leftOut == 0 && refilled(a.all, now) })
+		maps.DeleteFunc(r.messages, func(_ string, a *allowance) bool { return a.dropped == 0 && refilled(a.all, now) })
 		message = otherMessages
 	}
 	if r.messages[message] == nil {
@@ -200,13 +200,13 @@ func (a *allowance) take(user string, now time.Time) bool {
 	return own.AllowN(now, 1) && a.all.AllowN(now, 1)
 }
 
-// leaveOut counts a dropped line for the next report. The report names the user, who could otherwise hide an action by flooding
+// countDropped counts a dropped line for the next report. The report names the user, who could otherwise hide an action by flooding
 // the log with similar actions.
-func (a *allowance) leaveOut(user string) {
-	a.leftOut++
-	isNew := user != "" && !slices.Contains(a.leftOutUsers, user)
-	if isNew && len(a.leftOutUsers) < maxReportedUsers {
-		a.leftOutUsers = append(a.leftOutUsers, strings.Clone(user))
+func (a *allowance) countDropped(user string) {
+	a.dropped++
+	isNew := user != "" && !slices.Contains(a.droppedUsers, user)
+	if isNew && len(a.droppedUsers) < maxReportedUsers {
+		a.droppedUsers = append(a.droppedUsers, strings.Clone(user))
 	}
 }
 
@@ -221,15 +221,15 @@ func (r *repeats) report() {
 		r.timer = nil
 	}
 	for message, a := range r.messages {
-		if a.leftOut > 0 {
+		if a.dropped > 0 {
 			report := slog.NewRecord(time.Now(), slog.LevelWarn, "left out repeated log lines", 0)
-			report.Add("message", message, "lines", a.leftOut)
-			if len(a.leftOutUsers) > 0 {
-				report.Add("users", a.leftOutUsers)
+			report.Add("message", message, "lines", a.dropped)
+			if len(a.droppedUsers) > 0 {
+				report.Add("users", a.droppedUsers)
 			}
 			reports = append(reports, report)
-			a.leftOut = 0
-			a.leftOutUsers = nil
+			a.dropped = 0
+			a.droppedUsers = nil
 		}
 	}
 	r.mu.Unlock()

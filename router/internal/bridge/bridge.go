@@ -156,7 +156,7 @@ func (b *bridge) connectAndRelay(ctx context.Context, url string) *failure {
 	case <-local.failed:
 	case <-time.After(stopTimeout):
 	}
-	r.sendReturns()
+	r.sendDeferredOutcomes()
 	return nil
 }
 

@@ -67,7 +67,7 @@ func (r *relay) finishRewindLocked() {
 	// A stopping relay has revoked its credit, but messages may still arrive.
 	sourceIsQuiet := r.credit == 0 && !r.draining && r.stopped == nil
 	if r.isRewinding() && sourceIsQuiet && r.unsettled == len(r.deferredOutcomes) {
-		r.sendReturnsLocked()
+		r.sendDeferredOutcomesLocked()
 		clear(r.forwarder.chains)
 		r.window = 1
 	}

@@ -170,7 +170,7 @@ func (r *relay) poll() bool {
 		return r.credit+r.unsettled == 0
 	}
 	if r.forwarder == nil {
-		r.sendReturnsLocked()
+		r.sendDeferredOutcomesLocked()
 		if r.unsettled >= r.window && r.paused == nil {
 			r.adjustWindowLocked(r.window) // the target may accept only in batches
 		}
@@ -217,14 +217,14 @@ func (r *relay) stop() <-chan struct{} {
 	return r.stopped
 }
 
-// sendReturns sends the deferred outcomes.
-func (r *relay) sendReturns() {
+// sendDeferredOutcomes sends the deferred outcomes.
+func (r *relay) sendDeferredOutcomes() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.sendReturnsLocked()
+	r.sendDeferredOutcomesLocked()
 }
 
-func (r *relay) sendReturnsLocked() {
+func (r *relay) sendDeferredOutcomesLocked() {
 	source := r.source.Remote().Source
 	for _, o := range r.deferredOutcomes {
 		// RabbitMQ 3.10 closes the connection on an outcome that it has not listed (3.5.3).

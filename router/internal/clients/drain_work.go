@@ -163,7 +163,7 @@ func (w *connWork) advance(stage drainStage) {
 // enterLocked changes the stage. After it returns, no job that the new stage forbids is still being sent.
 func (w *connWork) enterLocked(stage drainStage) {
 	w.stage.Store(stage)
-	w.calls.Refuse(stage >= stageSealed)
+	w.calls.SetRefusesJobs(stage >= stageSealed)
 	for l := range w.links {
 		switch data := l.Data.(type) {
 		case *durableLink:

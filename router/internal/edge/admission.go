@@ -259,10 +259,10 @@ func (u *Uplink) holdsUnsent(address string) bool {
 // timeoutResult is the result for a publish that has waited too long for an interior router.
 type timeoutResult struct {
 	store.Result
-	now bool // the result applies immediately, without waiting for requestTimeout
-	// count says that the publisher may still get accepted, if a local client has received the message. CountPartitioned must
+	appliesImmediately bool // the result applies immediately, without waiting for requestTimeout
+	// mustBeCounted says that the publisher may still get accepted, if a local client has received the message. CountPartitioned must
 	// count the message first.
-	count bool
+	mustBeCounted bool
 }
 
 // timeoutResults returns the result for messages that an interior router may have received (ifSent), and for messages that were
@@ -271,29 +271,29 @@ func (u *Uplink) timeoutResults(address string, disconnected bool) (ifSent, ifUn
 	needsInterior := u.NeedsInterior(address)
 	// A message that was sent may have been delivered, so it must be neither rejected nor released.
 	ifSent = timeoutResult{
-		Result: store.Result{Kind: store.Forwarded, State: amqp.Modified{DeliveryFailed: true}},
-		now:    disconnected && !needsInterior,
-		count:  u.Distribution(address) == store.Multicast,
+		Result:             store.Result{Kind: store.Forwarded, State: amqp.Modified{DeliveryFailed: true}},
+		appliesImmediately: disconnected && !needsInterior,
+		mustBeCounted:      u.Distribution(address) == store.Multicast,
 	}
 	if u.durable(address) {
 		// The message may also have been stored. A copy at a local client is not enough for the outcome accepted (G1).
 		ifSent.Result = store.Result{Kind: store.Unknown}
-		ifSent.count = false
+		ifSent.mustBeCounted = false
 	}
 	switch {
 	case needsInterior:
 		// Only an interior router can take the message, so the message waits for the whole requestTimeout.
 		ifUnsent = timeoutResult{Result: store.Result{Kind: store.Rejected, Err: errDisconnected}}
 	case u.rejectsIsolated(address):
-		ifUnsent = timeoutResult{Result: store.Result{Kind: store.Rejected, Err: errIsolated}, now: disconnected}
+		ifUnsent = timeoutResult{Result: store.Result{Kind: store.Rejected, Err: errIsolated}, appliesImmediately: disconnected}
 	case naming.TemporaryOwner(address) != "":
-		ifUnsent = timeoutResult{Result: store.Result{Kind: store.Unmatched}, now: disconnected}
+		ifUnsent = timeoutResult{Result: store.Result{Kind: store.Unmatched}, appliesImmediately: disconnected}
 	default:
 		// On an ordinary topic, the message is accepted if a local client has received it, and rejected otherwise.
 		ifUnsent = timeoutResult{
-			Result: store.Result{Kind: store.Forwarded, State: amqp.Rejected{Error: errDisconnected}},
-			now:    disconnected,
-			count:  true,
+			Result:             store.Result{Kind: store.Forwarded, State: amqp.Rejected{Error: errDisconnected}},
+			appliesImmediately: disconnected,
+			mustBeCounted:      true,
 		}
 	}
 	return ifSent, ifUnsent

@@ -13,12 +13,12 @@ import (
 // bound, the edge could lose the session that all publishers share.
 type attachLimiter struct {
 	mu      sync.Mutex
-	pending map[uplinkUser]time.Time // when each attach was sent
-	waiters map[uplinkUser]struct{}
+	pending map[linkOwner]time.Time // when each attach was sent
+	waiters map[linkOwner]struct{}
 }
 
-// uplinkUser is a publisher or subscription that needs a separate link to the interior router.
-type uplinkUser interface {
+// linkOwner is a publisher or subscription that needs a separate link to the interior router.
+type linkOwner interface {
 	// attach attaches the link, if it is still needed.
 	attach()
 }
@@ -28,25 +28,25 @@ type uplinkUser interface {
 const attachSlotTTL = time.Second
 
 // tryAcquire reports whether x may attach now. If not, x.attach is called when a slot is free.
-func (l *attachLimiter) tryAcquire(x uplinkUser) bool {
+func (l *attachLimiter) tryAcquire(x linkOwner) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if len(l.pending) >= wire.MaxPendingAttaches {
 		if l.waiters == nil {
-			l.waiters = map[uplinkUser]struct{}{}
+			l.waiters = map[linkOwner]struct{}{}
 		}
 		l.waiters[x] = struct{}{}
 		return false
 	}
 	if l.pending == nil {
-		l.pending = map[uplinkUser]time.Time{}
+		l.pending = map[linkOwner]time.Time{}
 	}
 	l.pending[x] = time.Now()
 	return true
 }
 
 // release frees the slot of x, whose attach has been answered or has failed.
-func (l *attachLimiter) release(x uplinkUser) {
+func (l *attachLimiter) release(x linkOwner) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	delete(l.pending, x)
@@ -59,7 +59,7 @@ func (l *attachLimiter) wakeWaiters() {
 	}
 }
 
-func (l *attachLimiter) pop() uplinkUser {
+func (l *attachLimiter) pop() linkOwner {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if len(l.pending) < wire.MaxPendingAttaches {
@@ -74,7 +74,7 @@ func (l *attachLimiter) pop() uplinkUser {
 // expire frees the slots that are older than attachSlotTTL.
 func (l *attachLimiter) expire(now time.Time) {
 	l.mu.Lock()
-	maps.DeleteFunc(l.pending, func(_ uplinkUser, since time.Time) bool { return now.Sub(since) > attachSlotTTL })
+	maps.DeleteFunc(l.pending, func(_ linkOwner, since time.Time) bool { return now.Sub(since) > attachSlotTTL })
 	l.mu.Unlock()
 	l.wakeWaiters()
 }

@@ -90,7 +90,7 @@ func (uc *uplinkConn) Opened(c *endpoint.Conn, remote *amqp.Open) {
 	}
 }
 
-// Attached passes a link to its uplinkUser, or accepts a link that the interior router opens for large messages.
+// Attached passes a link to its linkOwner, or accepts a link that the interior router opens for large messages.
 func (uc *uplinkConn) Attached(l endpoint.Link) {
 	r, isReceiver := l.(*endpoint.Receiver)
 	opensStream := isReceiver && l.Pending() && l.Remote().Target != nil && l.Remote().Target.Address == wire.LinkStream
@@ -99,7 +99,7 @@ func (uc *uplinkConn) Attached(l endpoint.Link) {
 		r.Accept(l.AttachResponse(), wire.InboundCredit)
 		return
 	}
-	if x, ok := l.Data().(uplinkUser); ok {
+	if x, ok := l.Data().(linkOwner); ok {
 		uc.attaches.release(x)
 		defer uc.attaches.wakeWaiters()
 	}
@@ -325,9 +325,9 @@ func (uc *uplinkConn) StreamEnded(r *endpoint.Receiver, st *endpoint.Stream, who
 	}
 }
 
-// Detached notifies the link's uplinkUser.
+// Detached notifies the link's linkOwner.
 func (uc *uplinkConn) Detached(l endpoint.Link, d endpoint.Detached) {
-	if x, ok := l.Data().(uplinkUser); ok {
+	if x, ok := l.Data().(linkOwner); ok {
 		uc.attaches.release(x) // first, because x may attach again
 		defer uc.attaches.wakeWaiters()
 	}

@@ -255,7 +255,7 @@ func (u *Uplink) attachSuccessor(before *uplinkPublisher) {
 	}
 }
 
-// attach implements uplinkUser.
+// attach implements linkOwner.
 func (up *uplinkPublisher) attach() {
 	up.mu.Lock()
 	defer up.mu.Unlock()
@@ -595,8 +595,8 @@ func (up *uplinkPublisher) expireLocked(now time.Time, disconnected, holdsUnsent
 	// CountPartitioned comes last, because counting is a side effect.
 	due := func(p *pendingPublish, f timeoutResult) bool {
 		isHeld := holdsUnsent && !p.sent && p.Wait == store.WaitForRecovery
-		hasTimedOut := late(p) || (f.now && !isHeld)
-		return hasTimedOut && (!f.count || up.uplink.CountPartitioned(up.address))
+		hasTimedOut := late(p) || (f.appliesImmediately && !isHeld)
+		return hasTimedOut && (!f.mustBeCounted || up.uplink.CountPartitioned(up.address))
 	}
 	up.completeLocked(up.pendingLocked(func(p *pendingPublish) bool { return p.sent && due(p, ifSent) }), ifSent.Result)
 	up.completeLocked(up.pendingLocked(func(p *pendingPublish) bool { return !p.sent && due(p, ifUnsent) }), ifUnsent.Result)

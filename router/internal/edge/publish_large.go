@@ -41,7 +41,7 @@ func (u *Uplink) publishLarge(p store.Publish) {
 // maxDedupKeyBytes is an upper bound on the bytes that withDedupKey adds to a message.
 const maxDedupKeyBytes = 256
 
-// attach implements uplinkUser.
+// attach implements linkOwner.
 func (lp *largePublish) attach() {
 	u := lp.uplink
 	a := u.conn.Load()
@@ -176,10 +176,10 @@ func (lp *largePublish) tick(now time.Time, disconnected bool) {
 		lp.end(&a)
 	case linked:
 		// The link may still get credit.
-	case late || (ifUnsent.now && !isHeld):
+	case late || (ifUnsent.appliesImmediately && !isHeld):
 		// There is no link, and no interior router has received the message. If local clients may be the only receivers, first
 		// count the message as a gap for durable subscriptions. If counting fails, a later tick retries.
-		if !ifUnsent.count || u.CountPartitioned(lp.Address) {
+		if !ifUnsent.mustBeCounted || u.CountPartitioned(lp.Address) {
 			lp.end(&ifUnsent.Result)
 		}
 	default:

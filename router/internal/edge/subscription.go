@@ -67,7 +67,7 @@ func (u *Uplink) Subscribe(r store.SubscribeRequest, c store.Consumer) store.Sub
 	return x
 }
 
-// attach implements uplinkUser.
+// attach implements linkOwner.
 func (sub *subscription) attach() {
 	if sub.awaitsPrevious() {
 		// An earlier local link on this subscription must end first, to keep the detach and the attach in order.

@@ -28,7 +28,7 @@ func (c *Manager) Dial(ctx context.Context, router string) (net.Conn, error) {
 func (c *Manager) open(ctx context.Context, q request, from string) (net.Conn, error) {
 	// If the destination is a neighbor with an open tunnel, no route is needed.
 	next := q.To
-	ok := c.to(q.To) != nil
+	ok := c.cheapestTunnel(q.To) != nil
 	if !ok {
 		next, ok = c.cfg.Next(q.To)
 	}
@@ -91,7 +91,7 @@ func (s *stream) Close() error {
 // tunnelTo returns the tunnel to a neighbor, and opens the tunnel if necessary. Concurrent callers share one dial.
 func (c *Manager) tunnelTo(ctx context.Context, neighbor string) (*tunnel, error) {
 	for {
-		if k := c.to(neighbor); k != nil {
+		if k := c.cheapestTunnel(neighbor); k != nil {
 			return k, nil
 		}
 		c.mu.Lock()
@@ -110,7 +110,7 @@ func (c *Manager) tunnelTo(ctx context.Context, neighbor string) (*tunnel, error
 			}
 		}
 		var err error
-		k := c.to(neighbor) // another caller may have finished connecting since the check above
+		k := c.cheapestTunnel(neighbor) // another caller may have finished connecting since the check above
 		if k == nil {
 			k, err = c.connect(ctx, neighbor)
 		}

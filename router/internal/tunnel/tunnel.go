@@ -287,7 +287,7 @@ func (c *Manager) Evict(revoked func(neighbor string, dialed bool) bool) {
 
 // Cost returns the cost of the cheapest tunnel to a neighbor, or 0 if there is none.
 func (c *Manager) Cost(neighbor string) uint32 {
-	if k := c.to(neighbor); k != nil {
+	if k := c.cheapestTunnel(neighbor); k != nil {
 		return k.cost
 	}
 	return 0
@@ -303,9 +303,9 @@ func (c *Manager) Written(neighbor string) (bytes uint64) {
 	return bytes
 }
 
-// to returns the cheapest open tunnel to a neighbor, or nil. If two routers have the neighbor's name, only the router that
+// cheapestTunnel returns the cheapest open tunnel to a neighbor, or nil. If two routers have the neighbor's name, only the router that
 // connected first is considered.
-func (c *Manager) to(neighbor string) *tunnel {
+func (c *Manager) cheapestTunnel(neighbor string) *tunnel {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	var best *tunnel

@@ -50,7 +50,7 @@ type cursor struct {
 
 	// Dispatch stops while any of these three fields is set.
 	interruptThrough uint64 // the next batch interrupts deliveries up to this seq
-	fenced           bool   // the command in flight seeks or takes deliveries back; see markWriter.fence
+	awaitsCommit     bool   // the command in flight seeks or takes deliveries back; see markWriter.fence
 	evicting         bool   // the command in flight drops messages that dispatch could send
 
 	pendingDisposals int  // the number of this cursor's messages in dispatcher.disposals

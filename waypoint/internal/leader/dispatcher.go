@@ -295,7 +295,7 @@ func (d *dispatcher) serve(c *cursor) (sent shard.Totals, more bool) {
 		return sent, false
 	}
 	d.charge(c)
-	if c.evicting || c.fenced || c.interruptThrough != 0 {
+	if c.evicting || c.awaitsCommit || c.interruptThrough != 0 {
 		// A command is about to evict messages, seek, or remove a holder and interrupt the holder's deliveries. Each of these
 		// changes which messages may be sent, or the delivery counts. The cursor is woken once the command is applied.
 		c.waitsFor = dispatch.WaitCommit

@@ -378,8 +378,8 @@ func (lm *linkManager) activate(l *link, old message.Oldest) {
 func (lm *linkManager) collectDepartures(b *batch.Batch) {
 	marks := lm.dispatcher.marks
 	for _, l := range lm.proposedAttaches {
-		if c := lm.dispatcher.find(l.sub); !c.fenced && c.holder != (shard.Holder{}) {
-			marks.fence(b, c, c.maybeHeld(nil)) // even with nothing to interrupt, the old link must get no more deliveries
+		if c := lm.dispatcher.find(l.sub); !c.awaitsCommit && c.holder != (shard.Holder{}) {
+			marks.stopUntilApplied(b, c, c.maybeHeld(nil)) // even with nothing to interrupt, the old link must get no more deliveries
 		}
 	}
 	for _, op := range b.Cmd.SetStatus {

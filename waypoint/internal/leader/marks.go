@@ -36,8 +36,8 @@ type markWriter struct {
 	wanted      []*cursor // cursors that need a higher high-water mark
 	interrupted []*cursor // shared cursors that have lost a router
 
-	proposedMarks  []*cursor // parallel to the command's RaiseHighWaterMark
-	proposedFences []*cursor
+	proposedMarks []*cursor // parallel to the command's RaiseHighWaterMark
+	proposedStops []*cursor
 }
 
 // cursorMark is a cursor's state in the markWriter.
@@ -173,13 +173,13 @@ func (w *markWriter) interruptAll(b *batch.Batch, c *cursor) {
 	for _, h := range c.holders {
 		through = max(through, c.maybeHeld(h))
 	}
-	w.fence(b, c, through)
+	w.stopUntilApplied(b, c, through)
 }
 
 // collectInterrupts adds the scheduled interruptions to the batch.
 func (w *markWriter) collectInterrupts(b *batch.Batch) {
 	for _, c := range w.interrupted {
-		w.fence(b, c, c.interruptThrough)
+		w.stopUntilApplied(b, c, c.interruptThrough)
 		c.interruptThrough = 0
 	}
 	w.interrupted = queue.Emptied(w.interrupted)
@@ -203,10 +203,10 @@ func (c *cursor) maybeHeld(h *holder) (through uint64) {
 	return through
 }
 
-// fence stops dispatch from c until the batch is applied, and adds an interruption unless through is 0.
-func (w *markWriter) fence(b *batch.Batch, c *cursor, through uint64) {
-	c.fenced = true
-	w.proposedFences = append(w.proposedFences, c)
+// stopUntilApplied stops dispatch from c until the batch is applied, and adds an interruption unless through is 0.
+func (w *markWriter) stopUntilApplied(b *batch.Batch, c *cursor, through uint64) {
+	c.awaitsCommit = true
+	w.proposedStops = append(w.proposedStops, c)
 	if through > 0 {
 		b.Cmd.Interrupt = append(b.Cmd.Interrupt, &shard.Interrupt{Sub: c.sub, Through: through})
 	}
@@ -229,10 +229,10 @@ func (w *markWriter) applied(b *batch.Batch) {
 		}
 		w.wake(c)
 	}
-	for _, c := range w.proposedFences {
-		c.fenced = false
+	for _, c := range w.proposedStops {
+		c.awaitsCommit = false
 		w.wake(c)
 	}
 	w.proposedMarks = queue.Emptied(w.proposedMarks)
-	w.proposedFences = queue.Emptied(w.proposedFences)
+	w.proposedStops = queue.Emptied(w.proposedStops)
 }

@@ -18,8 +18,8 @@ type rebinder struct {
 	pending  []rebindJob   // the first job is in progress
 	proposed *shard.Cursor // the cursor that the batch rebinds, as of before the batch; nil if none
 
-	// hadTurn is set from a Rebind until a batch has been open to publishes, so that many rebinds cannot starve publishers (G15).
-	hadTurn bool
+	// mustYield is set from a Rebind until a batch has been open to publishes, so that many rebinds cannot starve publishers (G15).
+	mustYield bool
 }
 
 type rebindJob struct {
@@ -34,8 +34,8 @@ func (r *rebinder) rebind(req *pb.RebindRequest, reply replyFunc) {
 
 // collect answers the requests that are complete, and adds a step of the next request to the batch.
 func (r *rebinder) collect(b *batch.Batch, publishesWait bool) {
-	yields := r.hadTurn && publishesWait
-	r.hadTurn = false
+	yields := r.mustYield && publishesWait
+	r.mustYield = false
 	for len(r.pending) > 0 && !yields {
 		job := r.pending[0]
 		done, err := r.step(b, job)
@@ -76,7 +76,7 @@ func (r *rebinder) step(b *batch.Batch, job rebindJob) (done bool, err error) {
 		Sub: job.Sub, Address: []byte(job.Address), Selector: []byte(job.Selector), Definition: job.Definition, Version: job.Version,
 	})
 	r.proposed = &cur
-	r.hadTurn = true
+	r.mustYield = true
 	return false, nil
 }
 

@@ -30,9 +30,9 @@ type seeker struct {
 	pending  []*seekJob // to be decided in the next batch
 	proposed []*seekJob
 
-	// hadTurn is set from a seek until a batch has been open to publishes, so that continual seeks cannot starve publishers
+	// mustYield is set from a seek until a batch has been open to publishes, so that continual seeks cannot starve publishers
 	// (G15).
-	hadTurn bool
+	mustYield bool
 }
 
 // seekJob is a request in progress.
@@ -67,8 +67,8 @@ func (s *seeker) collect(b *batch.Batch, publishesWait bool) {
 	if b.ChangesSubscriptions() {
 		return // a seek would be checked against cursors and limits that are about to change
 	}
-	yields := s.hadTurn && publishesWait
-	s.hadTurn = false
+	yields := s.mustYield && publishesWait
+	s.mustYield = false
 	if yields || len(s.pending) == 0 {
 		return
 	}
@@ -120,7 +120,7 @@ func (s *seeker) decide(b *batch.Batch, job *seekJob) error {
 		return nil
 	}
 	c := s.links.openCursor(cur.Sub)
-	if reason := s.obstacle(b, c); reason != "" {
+	if reason := s.blockedReason(b, c); reason != "" {
 		if !s.epoch.Now().After(job.deadline) {
 			s.pending = append(s.pending, job)
 			return nil
@@ -132,11 +132,11 @@ func (s *seeker) decide(b *batch.Batch, job *seekJob) error {
 		return rpc.Errorf("amqp:resource-locked", "subscription %q %s; pause it, and repeat when that has ended", cur.Name, reason)
 	}
 	// Stop dispatch until the seek is applied, so that Seek.Delivered covers every message that was sent before the seek.
-	s.dispatcher.marks.fence(b, c, 0)
+	s.dispatcher.marks.stopUntilApplied(b, c, 0)
 	seek := shard.Seek{Sub: cur.Sub, ID: job.Id, To: to, Delivered: max(c.maybeSeen, c.maxSent), Adjusted: target.Adjusted}
 	seek.GapCause = target.GapCause
 	b.Cmd.Seek = append(b.Cmd.Seek, seek)
-	s.hadTurn = true
+	s.mustYield = true
 	job.response = response
 	s.proposed = append(s.proposed, job)
 	return nil
@@ -161,8 +161,8 @@ func (s *seeker) awaitBackfill(job *seekJob, target *replay.Target, after uint64
 	return nil
 }
 
-// obstacle returns why the batch cannot move a cursor, or "".
-func (s *seeker) obstacle(b *batch.Batch, c *cursor) string {
+// blockedReason returns why the batch cannot move a cursor, or "".
+func (s *seeker) blockedReason(b *batch.Batch, c *cursor) string {
 	flagsDeadLetter := func(f shard.FailDelivery) bool {
 		return f.Sub == c.sub && f.Failures&(shard.FlagRejected|shard.FlagExhausted) != 0
 	}

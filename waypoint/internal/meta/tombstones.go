@@ -29,8 +29,8 @@ func tombstoneUsage(address string, t *pb.MetaTombstoneRecord) usage {
 	return usage{memory: uint64(recordBytes + len(t.Payer) + addressCopies*len(address))}
 }
 
-// tombstoneIsOver reports whether a tombstone has expired at the elapsed time now.
-func tombstoneIsOver(t *pb.MetaTombstoneRecord, now int64, timeline *clustertime.Timeline) bool {
+// tombstoneHasExpired reports whether a tombstone has expired at the elapsed time now.
+func tombstoneHasExpired(t *pb.MetaTombstoneRecord, now int64, timeline *clustertime.Timeline) bool {
 	return timeline.Deadline(t.RemovedAt, t.DurationMs) <= now
 }
 
@@ -66,7 +66,7 @@ func (a *applyContext) deleteTombstone(address string) {
 }
 
 func (a *applyContext) expireTombstone(o *pb.MetaExpireTombstone) outcome {
-	if t := a.tombstones[o.Address]; t != nil && !tombstoneIsOver(t, a.time, a.timeline) {
+	if t := a.tombstones[o.Address]; t != nil && !tombstoneHasExpired(t, a.time, a.timeline) {
 		return outcome{code: codeTooEarly}
 	}
 	a.deleteTombstone(o.Address)
@@ -87,7 +87,7 @@ func (m *Machine) overdueTombstones(now int64, timeline *clustertime.Timeline) (
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	for address, t := range m.tombstones {
-		if tombstoneIsOver(t, now, timeline) {
+		if tombstoneHasExpired(t, now, timeline) {
 			addresses = append(addresses, address)
 		}
 	}

@@ -338,16 +338,16 @@ func (p *plan) warnf(format string, args ...any) {
 	p.result.Warnings = append(p.result.Warnings, fmt.Sprintf(format, args...))
 }
 
-// place locates a problem in the manifest: an entry of a section, or the whole section if index is -1.
-type place struct {
+// manifestLocation locates a problem in the manifest: an entry of a section, or the whole section if index is -1.
+type manifestLocation struct {
 	section string
 	index   int
 }
 
-func wholeSection(section string) place { return place{section, -1} }
+func wholeSection(section string) manifestLocation { return manifestLocation{section, -1} }
 
 // check records err as a problem, and reports whether err is nil.
-func (p *plan) check(at place, err error) bool {
+func (p *plan) check(at manifestLocation, err error) bool {
 	if err == nil {
 		return true
 	}

@@ -75,7 +75,7 @@ func roleEntries(r *auth.Role) []model.Entry {
 func (p *plan) planRoles() {
 	listed := nameSet{}
 	for i, role := range p.manifest.Roles {
-		at := place{admin.SectionRoles, i}
+		at := manifestLocation{admin.SectionRoles, i}
 		if !p.check(at, listed.add(role.Name)) {
 			continue
 		}
@@ -138,7 +138,7 @@ func (p *plan) planUsers(ctx context.Context) error {
 			return admin.Errorf(admin.ErrLimitExceeded, "the time for a request ended after the passwords of %d of %d users; "+
 				"divide the users among several manifests", i, len(p.manifest.Users))
 		}
-		at := place{admin.SectionUsers, i}
+		at := manifestLocation{admin.SectionUsers, i}
 		if !p.check(at, listed.add(wanted.Name)) {
 			continue
 		}
@@ -193,7 +193,7 @@ func grantEntries(g *auth.Grant) []model.Entry {
 func (p *plan) planRouters() {
 	listed := nameSet{}
 	for i, grant := range p.manifest.Routers {
-		at := place{admin.SectionRouters, i}
+		at := manifestLocation{admin.SectionRouters, i}
 		if !p.check(at, listed.add(grant.Name)) {
 			continue
 		}
@@ -231,7 +231,7 @@ func (p *plan) planBrokers() {
 	}
 	listed := nameSet{}
 	for i, wanted := range p.manifest.Brokers {
-		at := place{admin.SectionBrokers, i}
+		at := manifestLocation{admin.SectionBrokers, i}
 		if !p.check(at, listed.add(wanted.Name)) {
 			continue
 		}
@@ -348,7 +348,7 @@ func (p *plan) pruneUsers(rules []model.BrokerRule) {
 		}
 		for i, s := range p.manifest.Subscriptions {
 			if s.Owner == name {
-				p.check(place{admin.SectionSubscriptions, i}, fmt.Errorf("owner: the user %q would be pruned; list it under users", name))
+				p.check(manifestLocation{admin.SectionSubscriptions, i}, fmt.Errorf("owner: the user %q would be pruned; list it under users", name))
 			}
 		}
 		if i := slices.IndexFunc(rules, func(r model.BrokerRule) bool { return r.Owner == name }); i >= 0 {
@@ -365,7 +365,7 @@ func (p *plan) pruneRoles() {
 	for _, name := range unlisted(p.access.Roles, p.manifest.Roles, func(r admin.CreateRoleRequest) string { return r.Name }) {
 		hasRole := func(u admin.ManifestUser) bool { return slices.Contains(u.Roles, name) }
 		if i := slices.IndexFunc(p.manifest.Users, hasRole); i >= 0 {
-			p.check(place{admin.SectionUsers, i}, fmt.Errorf("roles: the role %q would be pruned; list it under roles", name))
+			p.check(manifestLocation{admin.SectionUsers, i}, fmt.Errorf("roles: the role %q would be pruned; list it under roles", name))
 		} else {
 			p.check(wholeSection(admin.SectionRoles), checkRoleUnused(p.access, name))
 		}

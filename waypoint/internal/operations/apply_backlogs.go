@@ -96,14 +96,14 @@ func (p *plan) planBacklogs() {
 		}
 	}
 	for i := range p.manifest.Queues {
-		b.planQueue(place{admin.SectionQueues, i}, &p.manifest.Queues[i])
+		b.planQueue(manifestLocation{admin.SectionQueues, i}, &p.manifest.Queues[i])
 	}
 	for i := range p.manifest.Subscriptions {
-		b.planSubscription(place{admin.SectionSubscriptions, i}, &p.manifest.Subscriptions[i])
+		b.planSubscription(manifestLocation{admin.SectionSubscriptions, i}, &p.manifest.Subscriptions[i])
 	}
 	for i := range p.manifest.BrokerRules {
 		if feed := splitFeed(&p.manifest.BrokerRules[i]); feed != nil {
-			b.planSubscription(place{admin.SectionBrokerRules, i}, feed)
+			b.planSubscription(manifestLocation{admin.SectionBrokerRules, i}, feed)
 			p.manifest.Subscriptions = append(p.manifest.Subscriptions, *feed) // so that the subscription is not pruned
 		}
 	}
@@ -127,7 +127,7 @@ func (p *plan) planBacklogs() {
 
 // checkClaim records err, the draft's answer to a request that counts against a user's caps. If the user's own clients have used
 // up the caps, the manifest stays valid and only the request's step fails. The comment on stageConflict explains why.
-func (b *backlogPlan) checkClaim(at place, user string, err error) {
+func (b *backlogPlan) checkClaim(at manifestLocation, user string, err error) {
 	refusal, _ := errors.AsType[*rpc.Error](err)
 	isOverCap := refusal != nil && amqp.Symbol(refusal.Condition) == amqp.ErrCondResourceLimitExceeded
 	heldByClient := func(s *pb.SubscriptionInfo) bool {
@@ -142,7 +142,7 @@ func (b *backlogPlan) checkClaim(at place, user string, err error) {
 }
 
 // list records that the manifest lists a backlog. For a duplicate entry, list records a problem and returns false.
-func (b *backlogPlan) list(at place, key backlogKey) bool {
+func (b *backlogPlan) list(at manifestLocation, key backlogKey) bool {
 	if b.listed[key] {
 		return b.check(at, errListedTwice(key.name))
 	}
@@ -151,7 +151,7 @@ func (b *backlogPlan) list(at place, key backlogKey) bool {
 }
 
 // checkCaps reports whether the policy allows a backlog's limits. existing is nil for a new backlog.
-func (b *backlogPlan) checkCaps(at place, existing *pb.SubscriptionInfo, limits model.Limits, refused []model.Adjustment) bool {
+func (b *backlogPlan) checkCaps(at manifestLocation, existing *pb.SubscriptionInfo, limits model.Limits, refused []model.Adjustment) bool {
 	// A cap may have been lowered after the limits were set. A manifest exported from that state must still be accepted.
 	isInForce := existing != nil && b.keepsRules && limits == rpc.Limits(existing.OperatorLimits)
 	for _, adjustment := range refused {
@@ -164,7 +164,7 @@ func (b *backlogPlan) checkCaps(at place, existing *pb.SubscriptionInfo, limits 
 	return isInForce || len(refused) == 0
 }
 
-func (b *backlogPlan) planSubscription(at place, wanted *admin.CreateSubscriptionRequest) {
+func (b *backlogPlan) planSubscription(at manifestLocation, wanted *admin.CreateSubscriptionRequest) {
 	key := subscriptionKey(wanted)
 	if !b.list(at, key) {
 		return
@@ -254,7 +254,7 @@ func (b *backlogPlan) scheduleEdit(e subscriptionEdit, operator model.Limits, c 
 	schedule := func(when stage, part subscriptionEdit) {
 		b.schedule(when, []*admin.Change{c}, func(ctx context.Context) error {
 			_, err := callMeta[*pb.SubscriptionInfo](ctx, b.a, part.to)
-			return naming(e.from, err)
+			return prefixRefusal(e.from, err)
 		})
 	}
 	// Sharing cannot be undone, so share the subscription ahead of the limits and the other edits only if priority-delivery
@@ -285,7 +285,7 @@ func claimingStage(operator model.Limits) stage {
 	return stageRemainder
 }
 
-func (b *backlogPlan) createSubscription(at place, create *pb.CreateSubscriptionRequest) {
+func (b *backlogPlan) createSubscription(at manifestLocation, create *pb.CreateSubscriptionRequest) {
 	operator := rpc.Limits(create.Limits)
 	added := &pb.SubscriptionInfo{
 		Name: create.Name, Owner: create.Owner, Address: create.Address, Selector: create.Selector, Shared: create.Shared,
@@ -313,7 +313,7 @@ func (b *backlogPlan) createSubscription(at place, create *pb.CreateSubscription
 	}
 	b.schedule(when, []*admin.Change{c}, func(ctx context.Context) error {
 		_, err := callMeta[*pb.SubscriptionInfo](ctx, b.a, request)
-		return naming(added, err)
+		return prefixRefusal(added, err)
 	})
 }
 
@@ -326,8 +326,8 @@ func (p *plan) recordBacklog(s *pb.SubscriptionInfo, from, to []model.Entry) *ad
 	return c
 }
 
-// naming prefixes meta's refusal of a step with the name of s. Other errors are returned unchanged.
-func naming(s *pb.SubscriptionInfo, err error) error {
+// prefixRefusal prefixes meta's refusal of a step with the name of s. Other errors are returned unchanged.
+func prefixRefusal(s *pb.SubscriptionInfo, err error) error {
 	if refusal, ok := errors.AsType[*rpc.Error](err); ok {
 		return rpc.Errorf(refusal.Condition, "%s: %s", s.Name, refusal.Description)
 	}
@@ -335,7 +335,7 @@ func naming(s *pb.SubscriptionInfo, err error) error {
 }
 
 // setLimits replaces the operator's limits of an existing backlog.
-func (b *backlogPlan) setLimits(at place, s *pb.SubscriptionInfo, operator model.Limits) *admin.Change {
+func (b *backlogPlan) setLimits(at manifestLocation, s *pb.SubscriptionInfo, operator model.Limits) *admin.Change {
 	before := rpc.Limits(s.OperatorLimits)
 	c := b.recordBacklog(s, limitEntries(before), limitEntries(operator))
 	if c.Action == admin.ActionUnchanged {
@@ -344,7 +344,7 @@ func (b *backlogPlan) setLimits(at place, s *pb.SubscriptionInfo, operator model
 	request := func(limits model.Limits, replace bool) func(context.Context) error {
 		return func(ctx context.Context) error {
 			_, err := callMeta[*pb.SubscriptionInfo](ctx, b.a, &pb.SetLimitsRequest{Ref: byID(s.Id), Limits: limits.Encode(), Replace: replace})
-			return naming(s, err)
+			return prefixRefusal(s, err)
 		}
 	}
 	interim := b.draft.Limits(s)
@@ -382,7 +382,7 @@ func limitsToHold(current, interim, final model.Limits) (held model.Limits) {
 	return held
 }
 
-func (b *backlogPlan) planQueue(at place, wanted *admin.ManifestQueue) {
+func (b *backlogPlan) planQueue(at manifestLocation, wanted *admin.ManifestQueue) {
 	key := queueKey(wanted)
 	address := model.QueueAddress(key.name)
 	if !b.list(at, key) {
@@ -398,7 +398,7 @@ func (b *backlogPlan) planQueue(at place, wanted *admin.ManifestQueue) {
 	if !b.checkCaps(at, s, wanted.Limits, refused) || !isValid {
 		return
 	}
-	operator := lastingLimits(b.policy, address, wanted.Limits)
+	operator := withExpiryDefault(b.policy, address, wanted.Limits)
 	if s != nil {
 		// Applying an exported manifest must change nothing. An export lists only the queues that have an operator's limits.
 		if before := rpc.Limits(s.OperatorLimits); before == wanted.Limits && isConfigured(s) {
@@ -417,7 +417,7 @@ func (b *backlogPlan) planQueue(at place, wanted *admin.ManifestQueue) {
 		if err == nil {
 			_, err = callMeta[*pb.SubscriptionInfo](ctx, b.a, &pb.SetLimitsRequest{Ref: byID(queue.Sub), Limits: operator.Encode(), Replace: true})
 		}
-		return naming(added, err)
+		return prefixRefusal(added, err)
 	})
 }
 
@@ -460,7 +460,7 @@ func (p *plan) pruneBacklogs(rules []model.BrokerRule) {
 		c.Loss = fmt.Sprintf("deletes the subscription %s with %s", s.Name, messages)
 		c.Drops = s.Stats.GetMessages()
 		p.schedule(stagePrune, []*admin.Change{c}, func(ctx context.Context) error {
-			return naming(s, p.a.deleteFound(ctx, &pb.DeleteSubscriptionRequest{Ref: byID(s.Id)}))
+			return prefixRefusal(s, p.a.deleteFound(ctx, &pb.DeleteSubscriptionRequest{Ref: byID(s.Id)}))
 		})
 	}
 }

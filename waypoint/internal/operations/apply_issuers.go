@@ -27,7 +27,7 @@ func (p *plan) planIssuers() {
 	}
 	listed := nameSet{}
 	for i, wanted := range p.manifest.Issuers {
-		at := place{admin.SectionIssuers, i}
+		at := manifestLocation{admin.SectionIssuers, i}
 		if !p.check(at, listed.add(wanted.Name)) {
 			continue
 		}
@@ -154,7 +154,7 @@ func exportIssuer(name string, i *auth.Issuer) admin.ManifestIssuer {
 }
 
 // setLogins replaces a user's logins, and reports whether any login was removed.
-func (p *plan) setLogins(at place, u *auth.User, logins []admin.Login) (losesLogin bool) {
+func (p *plan) setLogins(at manifestLocation, u *auth.User, logins []admin.Login) (losesLogin bool) {
 	old := u.Logins
 	u.Logins = nil
 	wantedBindings := map[auth.Binding]bool{}

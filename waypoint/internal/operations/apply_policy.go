@@ -116,7 +116,7 @@ func (p *plan) planAddressRules() {
 	p.policy.Rules = p.manifest.Policy.Rules
 	listed := nameSet{}
 	for i, rule := range p.policy.Rules {
-		p.check(place{admin.SectionPolicies, i}, listed.add(rule.Pattern))
+		p.check(manifestLocation{admin.SectionPolicies, i}, listed.add(rule.Pattern))
 		p.record("policy", rule.Pattern, before[rule.Pattern], ruleEntries(&rule))
 	}
 	for _, rule := range p.current.Rules {
@@ -129,11 +129,11 @@ func (p *plan) planAddressRules() {
 // checkAddressRules records the problems of each rule and the conflicts between rules. Meta would report only the first problem.
 func (p *plan) checkAddressRules() (ok bool) {
 	for i, rule := range p.manifest.Policy.Rules {
-		p.check(place{admin.SectionPolicies, i}, (&model.Policy{Rules: []model.Rule{rule}}).Validate())
+		p.check(manifestLocation{admin.SectionPolicies, i}, (&model.Policy{Rules: []model.Rule{rule}}).Validate())
 	}
 	for _, conflict := range p.policy.Conflicts(maxConflicts) {
 		i := slices.IndexFunc(p.manifest.Policy.Rules, func(r model.Rule) bool { return r.Pattern == conflict.Patterns[1] })
-		p.check(place{admin.SectionPolicies, i}, errors.New(conflict.String()))
+		p.check(manifestLocation{admin.SectionPolicies, i}, errors.New(conflict.String()))
 	}
 	return !slices.ContainsFunc(p.result.Problems, func(problem admin.Problem) bool { return problem.Section == admin.SectionPolicies })
 }
@@ -208,7 +208,7 @@ func (p *plan) planBrokerRules() []model.BrokerRule {
 	var rules []model.BrokerRule
 	listed := nameSet{}
 	for i, wanted := range p.manifest.BrokerRules {
-		at := place{admin.SectionBrokerRules, i}
+		at := manifestLocation{admin.SectionBrokerRules, i}
 		if !p.check(at, listed.add(wanted.Name)) {
 			continue
 		}

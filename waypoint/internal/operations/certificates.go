@@ -64,7 +64,7 @@ func checkRevocation(req admin.RevokedCertificate) (string, error) {
 func (p *plan) planRevocations() {
 	listed := nameSet{}
 	for i, wanted := range p.manifest.RevokedCertificates {
-		at := place{admin.SectionRevokedCertificates, i}
+		at := manifestLocation{admin.SectionRevokedCertificates, i}
 		serial, err := checkRevocation(wanted)
 		if !p.check(at, err) || !p.check(at, listed.add(serial)) {
 			continue

@@ -38,7 +38,7 @@ func (a *Admin) CreateQueue(ctx context.Context, req admin.CreateQueueRequest) (
 			return s, err
 		}
 	}
-	limits := lastingLimits(&policy.Policy, address, req.Limits)
+	limits := withExpiryDefault(&policy.Policy, address, req.Limits)
 	open := &pb.OpenQueueRequest{Address: address, AutoCreate: true, Limits: limits.Encode(), Declare: true}
 	queue, err := callMeta[*pb.OpenQueueResponse](ctx, a, open)
 	if err != nil {
@@ -50,10 +50,10 @@ func (a *Admin) CreateQueue(ctx context.Context, req admin.CreateQueueRequest) (
 	return a.find(ctx, byID(queue.Sub))
 }
 
-// lastingLimits adds an unlimited expires-after to an operator's limits for a queue, unless the operator or the policy sets an
+// withExpiryDefault adds an unlimited expires-after to an operator's limits for a queue, unless the operator or the policy sets an
 // expiry. Without that addition, an unused queue that the policy declares would be removed after a day, together with the
 // operator's limits.
-func lastingLimits(policy *model.Policy, address string, limits model.Limits) model.Limits {
+func withExpiryDefault(policy *model.Policy, address string, limits model.Limits) model.Limits {
 	if defaults, _ := policy.ResolveQueue(address, model.Limits{}); defaults.ExpiresAfterMS == model.Unlimited {
 		return limits.Or(model.Limits{ExpiresAfterMS: model.Unlimited})
 	}

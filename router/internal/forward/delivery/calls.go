@@ -92,8 +92,8 @@ func (c *CallCounter) OwesReplies() bool { return c.incoming.any() }
 // AwaitsReplies reports whether the client has sent requests that are not answered.
 func (c *CallCounter) AwaitsReplies() bool { return c.outgoing.any() }
 
-// Refuse stops or resumes giving the client jobs, which are the messages of balanced and closest addresses other than replies.
-func (c *CallCounter) Refuse(refused bool) { c.refused.Store(refused) }
+// SetRefusesJobs stops or resumes giving the client jobs, which are the messages of balanced and closest addresses other than replies.
+func (c *CallCounter) SetRefusesJobs(refused bool) { c.refused.Store(refused) }
 
 // Refuses reports whether the client must not get a message of a balanced or closest address.
 func (c *CallCounter) Refuses(part CallPart) bool {

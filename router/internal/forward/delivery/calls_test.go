@@ -55,7 +55,7 @@ func TestCallsThatAlwaysOverlapAreAwaited(t *testing.T) {
 
 func TestJobWithCorrelationIDIsRefusedUnlessTheClientMakesCalls(t *testing.T) {
 	var c CallCounter
-	c.Refuse(true)
+	c.SetRefusesJobs(true)
 	if !c.Refuses(CallReply) {
 		t.Error("a client that has sent no request gets the message")
 	}

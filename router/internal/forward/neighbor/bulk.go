@@ -123,7 +123,7 @@ func (l *Link) flushBeforeLocked(d *delivery.Delivery, shared *lane, b *endpoint
 	}
 	d.Pin()
 	l.bulk.awaitsFlush[d] = true
-	marker := delivery.NewMarker(flushed{l, d}, d.Priority)
+	marker := delivery.NewMarker(flushOrigin{l, d}, d.Priority)
 	// Pace the marker, because a paced copy does not count against the buffer's window.
 	marker.OnEnqueue = true
 	marker.Pace(nil)
@@ -132,13 +132,13 @@ func (l *Link) flushBeforeLocked(d *delivery.Delivery, shared *lane, b *endpoint
 	return l.offerLocked(shared, marker, wire.NoPath, b)
 }
 
-// flushed is the delivery.Origin of a flush marker. The marker's result unblocks the waiting copy.
-type flushed struct {
+// flushOrigin is the delivery.Origin of a flush marker. The marker's result unblocks the waiting copy.
+type flushOrigin struct {
 	link    *Link
 	waiting *delivery.Delivery
 }
 
-func (f flushed) Settle(delivery.Result, *endpoint.Batch) {
+func (f flushOrigin) Settle(delivery.Result, *endpoint.Batch) {
 	l := f.link
 	// Use a goroutine, because the caller holds l.mu if the marker was dropped.
 	go func() {

@@ -52,15 +52,15 @@ func (l *UploadLimiter) Measure() {
 	}
 }
 
-// smallPart returns the bytes that a user may always upload to this shard. Over all shards, that is half of the free space.
-func (l *UploadLimiter) smallPart() uint64 {
+// smallAllowance returns the bytes that a user may always upload to this shard. Over all shards, that is half of the free space.
+func (l *UploadLimiter) smallAllowance() uint64 {
 	return l.space.Free / 2 / uint64(max(l.shardCount, 1))
 }
 
 // Admit charges a user for a part of an upload, or returns a refusal.
 func (l *UploadLimiter) Admit(id shard.UploadID, user string, size int) *pb.Refusal {
 	isSpaceLow := l.space != nil && l.space.Used > l.space.Free
-	if isSpaceLow && uint64(l.held.Held(user))+uint64(size) > l.smallPart() {
+	if isSpaceLow && uint64(l.held.Held(user))+uint64(size) > l.smallAllowance() {
 		return &pb.Refusal{
 			Condition: rpc.OverLimit, Reason: uint32(model.ReasonDisk), LimitName: rpc.LimitUploadSpace,
 			Used: l.space.Used, Limit: l.space.Free, RetryAfterMs: rpc.RetryAfterMs,

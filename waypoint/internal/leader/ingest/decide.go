@@ -78,7 +78,7 @@ func (in *Ingest) decide(b *batch.Batch, p *publish, lastSeq *uint64, nodeRefusa
 		refusal = nil
 	case p.decided:
 		// The transaction has committed, so the message is stored whatever the limits are now.
-	case op.Key != nil && in.superseded(p.into, op.Key):
+	case op.Key != nil && in.hasLaterMessage(p.into, op.Key):
 		// A later message of the producer is stored, so this message would be out of order.
 		refusal = &pb.Refusal{Condition: rpc.OverLimit, Reason: uint32(model.ReasonOutOfOrder)}
 	case refusal != nil:

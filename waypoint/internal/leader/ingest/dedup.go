@@ -85,9 +85,9 @@ func (in *Ingest) findKey(
 	return newPage, found
 }
 
-// superseded reports whether a key is numbered, and any of the feeds has stored a later message of the same producer. Storing the
+// hasLaterMessage reports whether a key is numbered, and any of the feeds has stored a later message of the same producer. Storing the
 // message would then reorder the producer's messages.
-func (in *Ingest) superseded(feeds []*batchFeed, key *shard.DedupKey) bool {
+func (in *Ingest) hasLaterMessage(feeds []*batchFeed, key *shard.DedupKey) bool {
 	n := shard.Ordinal(key.ID)
 	return n != 0 && slices.ContainsFunc(feeds, func(t *batchFeed) bool {
 		producer := t.keys[key.Producer]

@@ -333,7 +333,7 @@ func (t *Transactions) Tick() {
 		isOverdue := held >= PrepareTimeout || (held >= OrphanTimeout && !t.routerIsConnected(p))
 		if isOverdue {
 			p.resolving = true
-			t.cfg.Epoch.Go(func() { t.ask(p) })
+			t.cfg.Epoch.Go(func() { t.askDecider(p) })
 		}
 	}
 }
@@ -360,8 +360,8 @@ func (t *Transactions) finishDecision(d *pb.ShardDecisionRecord) {
 	})
 }
 
-// ask requests the decision from a part's decider, and then commits or aborts the part. It runs off the loop.
-func (t *Transactions) ask(p *preparedPart) {
+// askDecider requests the decision from a part's decider, and then commits or aborts the part. It runs off the loop.
+func (t *Transactions) askDecider(p *preparedPart) {
 	req := &pb.ResolveTransactionRequest{Id: p.Transaction.Id}
 	resp, err := rpc.Call[*pb.ResolveTransactionResponse](t.cfg.Epoch.Context(), t.cfg.Shards, p.id.Decider, req)
 	t.cfg.Epoch.Post(func() {
